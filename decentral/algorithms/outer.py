@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.algorithms.outer_advice import outer_settings
 from decentral.config.options import call, choose, split_name
 from decentral.config.types import Fraction, Positive
 from decentral.errors import UserError
@@ -117,20 +118,24 @@ class TorchOptimizer(Outer):
         return x, {name: value for name, value in torch_state.items() if isinstance(value, Tensor)}
 
 
-def diloco(lr: Positive = 0.7, momentum: Fraction = 0.9, nesterov: bool = True) -> TorchOptimizer:
+def diloco(
+    lr: Positive = 0.7, momentum: Fraction | None = None, nesterov: bool = True
+) -> TorchOptimizer:
     """Apply torch's SGD to the global averages: DiLoCo (Douillard et al. 2023, arXiv 2311.08105).
 
-    Usual values are lr 0.7, momentum 0.9 and a period of 50 to 500. With lr 1 and momentum 0 the
+    The paper uses lr 0.7, momentum 0.9 and a period of 50 to 500. With lr 1 and momentum 0 the
     result is the plain average.
 
     Args:
         lr: The outer learning rate.
-        momentum: The outer momentum.
+        momentum: The outer momentum. Its default is that of outer_advice.py.
         nesterov: Whether to use Nesterov momentum instead of heavy-ball momentum.
 
     Returns:
         The outer optimizer.
     """
+    if momentum is None:
+        momentum = outer_settings(None, 1).momentum
     options = {"lr": lr, "momentum": momentum, "nesterov": nesterov and momentum > 0}
     outer = TorchOptimizer("sgd", options)
     outer.equation = "d = x_old - xbar;  u <- beta u + d;  x <- x_old - lr (d + beta u)"
@@ -147,7 +152,7 @@ class IsoLoCo(Outer):
     equation = "d = x_old - xbar = U S V^T;  DiLoCo's step with mean(S) U V^T"
     needs_matrices = True
 
-    def __init__(self, lr: Positive = 0.7, momentum: Fraction = 0.9):
+    def __init__(self, lr: Positive = 0.7, momentum: Fraction | None = None):
         self._sgd = diloco(lr, momentum)
         self.remembers, self.counts = self._sgd.remembers, self._sgd.counts
         self._places: list[tuple[slice, torch.Size]] = []

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 from decentral.algorithms.algorithm import Algorithm
 from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.config.defaults import outer_options
 
-DILOCO_PERIOD = 500
+PERIODS = {"diloco": 500, "isoloco": 30, "streaming_diloco": 100}  # the defaults
 
 
 class OuterSettings(NamedTuple):
@@ -43,20 +44,18 @@ def default_keep(delay: int) -> float:
 
 def method_defaults(
     name: str, options: Mapping[str, Any], steps: int | None, workers: int
-) -> dict[str, float]:
+) -> dict[str, Any]:
     """Return the settings of outer steps that the `options` of the method `name` omit.
 
     `steps` is the length of the run, or None if it is unknown.
     """
-    lacks_keep = options.get("delay") and "keep" not in options
-    if name in ("noloco", "gasloc", "sparseloco") and lacks_keep:
-        return {"keep": default_keep(options["delay"])}
-    if name != "diloco" or options.keys() & {"momentum", "outer"}:
-        return {}
-    period = options.get("period", DILOCO_PERIOD)
+    period = options.get("period", PERIODS.get(name))
     is_valid = isinstance(period, int) and period > 0  # the options are validated later
     rounds = steps / period if steps and is_valid and "schedule" not in options else None
-    return {"momentum": outer_settings(rounds, workers).momentum}
+    momentum = outer_settings(rounds, workers).momentum
+    if name == "streaming_diloco" and options.get("keep") != 0:
+        momentum = 0.9  # `keep` damps the outer step, and less momentum was worse on a small GPT
+    return outer_options(name, options, momentum, default_keep(options.get("delay", 0)))
 
 
 def discarded_steps(algorithm: Algorithm) -> str | None:

@@ -68,7 +68,7 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     return algorithm
 
 
-def outer_defaults(config: Config | Choices, workers: int) -> dict[str, float]:
+def outer_defaults(config: Config | Choices, workers: int) -> dict[str, Any]:
     """Return the settings of outer steps that `config` omits, for a run of `workers`."""
     steps = None
     if isinstance(config, Config):

@@ -9,7 +9,7 @@ from typing import Any
 from decentral.algorithms.algorithm import Algorithm, local, parallel, with_ddp_recipe
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
-from decentral.algorithms.outer_advice import DILOCO_PERIOD, default_keep, outer_settings
+from decentral.algorithms.outer_advice import PERIODS, default_keep
 from decentral.algorithms.rules.fedprox import FedProx
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.rules.proxskip import ProxSkip
@@ -121,7 +121,7 @@ def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> 
 
 
 def diloco(
-    period: PositiveInt = DILOCO_PERIOD, lr: Positive = 0.7, momentum: Fraction | None = None
+    period: PositiveInt = PERIODS["diloco"], lr: Positive = 0.7, momentum: Fraction | None = None
 ) -> Algorithm:
     """Workers train alone for hundreds of steps, and then take an outer step together.
 
@@ -129,11 +129,13 @@ def diloco(
     optimizer is SGD with Nesterov momentum on the mean pseudo-gradient. The default `momentum` is
     0.5, and up to 0.8 in long runs of more than four workers. The paper uses 0.9.
     """
-    outer = diloco_step(lr, outer_settings(None, 1).momentum if momentum is None else momentum)
+    outer = diloco_step(lr, momentum)
     return local(Every(period), "Douillard et al. 2023, arXiv 2311.08105", outer)
 
 
-def isoloco(period: PositiveInt = 30, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
+def isoloco(
+    period: PositiveInt = PERIODS["isoloco"], lr: Positive = 0.7, momentum: Fraction | None = None
+) -> Algorithm:
     """DiLoCo whose outer step equalizes the singular values of each matrix's pseudo-gradient.
 
     Take it instead of DiLoCo when you train matrices with Muon.
@@ -142,7 +144,7 @@ def isoloco(period: PositiveInt = 30, lr: Positive = 0.7, momentum: Fraction = 0
 
 
 def streaming_diloco(
-    period: PositiveInt = 100,
+    period: PositiveInt = PERIODS["streaming_diloco"],
     fragments: PositiveInt = 4,
     delay: Count = 5,
     keep: Fraction = 0.5,
@@ -152,7 +154,8 @@ def streaming_diloco(
     """DiLoCo that sends one fragment of the model at a time, while training continues.
 
     Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`. A fragment's
-    average is applied `delay` steps after it was sent.
+    average is applied `delay` steps after it was sent. The default outer momentum is 0.9, and that
+    of `diloco` with `keep=0`.
     """
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")

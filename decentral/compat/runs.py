@@ -29,16 +29,6 @@ def launched_config(name: str, records: Sequence[State]) -> State:
     return {"engine": "launch", "name": name, "steps": steps, "workers": workers, **sections}
 
 
-def earlier_method_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
-    """Return the changed defaults that a method's `options` omit, as they were up to 0.14."""
-    lacks_keep = options.get("delay") and "keep" not in options
-    if name in ("noloco", "gasloc", "sparseloco") and lacks_keep:
-        return {"keep": 0.0}
-    if name == "diloco" and not options.keys() & {"momentum", "outer"}:
-        return {"momentum": 0.9}
-    return {}
-
-
 def earlier_schedule_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
     """Return the changed defaults that a schedule's `options` omit, as they were up to 0.14."""
     if name == "polynomial" and "total_iters" not in options:

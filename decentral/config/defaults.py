@@ -1,4 +1,4 @@
-"""The options whose defaults depend on the run, or have changed since release 0.14.
+"""The options whose defaults depend on the run, or have changed in release 0.15 or 0.16.
 
 engines/experiment.py writes their values into the config, so each run stores them. A stored config
 that omits one was therefore written by an earlier release, and has that release's default.
@@ -7,42 +7,90 @@ that omits one was therefore written by an earlier release, and has that release
 from collections.abc import Mapping
 from typing import Any
 
-from decentral.compat.runs import earlier_method_defaults, earlier_schedule_defaults
+from decentral.compat.runs import earlier_schedule_defaults
+from decentral.config.reading import load
 from decentral.config.schema import Config
+from decentral.config.storing import options_of
+from decentral.utils.messages import warn_once
+
+type Options = Mapping[str, Any]
+
+NESTEROV = "diloco", "isoloco"  # as methods, and as outer optimizers
 
 
-def with_options(config: Config, section: str, options: Mapping[str, Any]) -> Config:
+def with_options(config: Config, section: str, options: Options) -> Config:
     """Return `config` with further `options` in its `section`, without validating them."""
     if not options:
         return config
     return config.model_copy(update={section: getattr(config, section).model_copy(update=options)})
 
 
-def with_earlier_defaults(config: Config) -> Config:
-    """Return `config` with the defaults of release 0.14 for the options that it omits."""
+def outer_options(name: str, options: Options, momentum: Any, keep: Any) -> dict[str, Any]:
+    """Return the options that give the method `name` a `momentum` or a `keep` that it omits."""
+    if name in ("noloco", "gasloc", "sparseloco"):
+        return {"keep": keep} if options.get("delay") and "keep" not in options else {}
+    outer = options.get("outer", {"name": "diloco"} if name == "streaming_diloco" else None)
+    if isinstance(outer, dict) and outer.get("name") in NESTEROV and "momentum" not in outer:
+        return {"outer": outer | {"momentum": momentum}}
+    if name in NESTEROV and outer is None and "momentum" not in options:
+        return {"momentum": momentum}
+    return {}
+
+
+def stored_method_defaults(name: str, options: Options, stored: Options) -> dict[str, Any]:
+    """Return the `outer_options` with the values that the `stored` options of a run have."""
+    outer = stored["outer"] if isinstance(stored.get("outer"), dict) else stored
+    return outer_options(name, options, outer.get("momentum"), stored.get("keep"))
+
+
+def earlier_method_defaults(
+    name: str, options: Options, release: tuple[int, int] = (0, 14)
+) -> dict[str, Any]:
+    """Return the `outer_options` of a `release`, as far as it did not derive them from the run."""
+    if release < (0, 15):
+        return outer_options(name, options, 0.9, 0.0)
+    if release == (0, 15) and (name != "diloco" or "outer" in options):
+        return outer_options(name, options, 0.9, 0.5)
+    return {}
+
+
+def with_earlier_defaults(config: Config, release: tuple[int, int] = (0, 14)) -> Config:
+    """Return `config` with the defaults of a `release` for the options that it omits."""
     if config.engine == "launch":  # its config only describes the user's function
         return config
-    for section, options in _omitted(config).items():
-        config = with_options(config, section, options)
+    method = config.algorithm
+    options = earlier_method_defaults(method.name, method.options, release)
+    config = with_options(config, "algorithm", options)
+    if release >= (0, 15):
+        return config
+    config = with_options(config, "lr_schedule", _omitted_by_schedule(config))
     return config.model_copy(update={"dtype": config.dtype})
 
 
 def with_stored_defaults(config: Config, stored: Config) -> Config:
     """Return `config` with the values of a `stored` run for the options that it omits."""
-    for section, options in _omitted(config).items():
-        before = getattr(stored, section)
-        if before is not None and before.name == getattr(config, section).name:
-            kept = {name: before.options[name] for name in options if name in before.options}
-            config = with_options(config, section, kept)
+    before = options_of(stored)
+    if dropped := null_options(config).keys() - before:  # as releases before 0.16 did
+        warn_once(f"the run keeps the default of {', '.join(sorted(dropped))} instead of None")
+        config = load(config, dict.fromkeys(dropped))
+    method = config.algorithm
+    options = stored_method_defaults(method.name, method.options, stored.algorithm.options)
+    config = with_options(config, "algorithm", options)
+    omitted = {f"lr_schedule.{name}" for name in _omitted_by_schedule(config)} & before.keys()
+    for key in omitted | (null_options(stored).keys() - options_of(config)):
+        section, _, name = key.partition(".")
+        if getattr(config, section) is not None:
+            config = with_options(config, section, {name: before[key]})
     if "dtype" in config.model_fields_set:
         return config
     return config.model_copy(update={"dtype": stored.dtype})
 
 
-def _omitted(config: Config) -> dict[str, dict[str, Any]]:
-    """Return the options that `config` omits, with their earlier defaults, by section."""
-    method = config.algorithm
-    omitted = {"algorithm": earlier_method_defaults(method.name, method.options)}
-    if (schedule := config.lr_schedule) is not None:
-        omitted["lr_schedule"] = earlier_schedule_defaults(schedule.name, schedule.options)
-    return omitted
+def null_options(config: Config) -> dict[str, None]:
+    """Return the overrides that remove the options for which a user's function gets None."""
+    return {key: None for key, value in options_of(config).items() if value is None}
+
+
+def _omitted_by_schedule(config: Config) -> dict[str, float]:
+    schedule = config.lr_schedule
+    return {} if schedule is None else earlier_schedule_defaults(schedule.name, schedule.options)

@@ -74,9 +74,7 @@ def as_config(value: Any, keeps_classes: bool = True) -> Any:
     entries = {_as_text(key): as_config(item, keeps_inner) for key, item in _items(value)}
     if isinstance(value, ConfigObject):
         return ConfigObject(entries, value.original)
-    if isinstance(value, Choice):
-        return entries | dict.fromkeys(value.removed_options)
-    if keeps_classes and type(value) is not dict and not isinstance(value, Keys):
+    if keeps_classes and type(value) is not dict and not isinstance(value, Keys | Choice):
         with suppress(Exception):  # some cannot be copied, such as a MappingProxyType
             return ConfigObject(entries, _duplicate(value))
     return entries

@@ -43,13 +43,13 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
 
     `topology: ring` is short for `topology: {name: ring}`, `ema: 0.9` for `ema: {decay: 0.9}`, and
     `workers: {min: 4, max: 16}` for `workers: 16` with `min_workers: 4`. The options of a user's
-    function keep their form, including nested nulls.
+    function keep their form, including nulls.
     """
     keys = {**keys, "topology": _with_arrays(keys.get("topology"))}
     of_functions = user_options(keys, schema)
     keys = dict(as_plain(keys))
     for key, options in of_functions.items():
-        keys[key] |= {name: as_config(each) for name, each in options.items() if each is not None}
+        keys[key] |= {name: as_config(each) for name, each in options.items()}
     for key, value in keys.items():
         field = schema.model_fields.get(key)
         section = section_of(field.annotation) if field is not None else None

@@ -165,7 +165,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         is_bare_kind = key in CHOSEN_BY_KIND and isinstance(value, str)
         if is_bare_kind and isinstance(before, dict) and before.get("kind") in (None, value):
             value = before | {"kind": value}
-        if value is None and is_within_option:  # a user's function would get a nested null
+        if value is None and parents and parents[0] in FUNCTION_SECTIONS:  # None is a value there
             section.pop(last, None)
         else:
             section[key_in(section, last)] = as_config(value)
@@ -226,11 +226,19 @@ def with_expanded_path(config: Config, source: Source, overrides: Mapping[str, A
     path = config.checkpoint.path
     if path is None or not VARIABLE.search(path):
         return config
-    if isinstance(source, str | Path) and not {key, "checkpoint"} & overrides.keys():
-        file = expand_home(source)
-        if file.name == "config.yaml" and file.with_name("metrics.jsonl").exists():
-            return config
+    is_overridden = {key, "checkpoint"} & overrides.keys()
+    if (
+        isinstance(source, str | Path)
+        and not is_overridden
+        and is_config_of_run(expand_home(source))
+    ):
+        return config
     return load(config, {key: expand_variables(path, key)})
+
+
+def is_config_of_run(file: Path) -> bool:
+    """Return whether `file` is the config that a run has stored in its directory."""
+    return file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()
 
 
 def overridden_address(overrides: Mapping[str, Any]) -> str | None:

@@ -12,7 +12,6 @@ from pydantic import (
     AfterValidator,
     BeforeValidator,
     Field,
-    SerializerFunctionWrapHandler,
     ValidationError,
     WrapValidator,
     model_serializer,
@@ -20,7 +19,7 @@ from pydantic import (
 )
 
 from decentral.config.faults import Fault
-from decentral.config.keys import check_keys, user_options, written_out
+from decentral.config.keys import check_keys, written_out
 from decentral.config.options import validation_error
 from decentral.config.types import (
     NEVER,
@@ -199,12 +198,12 @@ class TaskConfig(Component):
         return "batch_size" in self.model_fields_set
 
     @model_serializer(mode="wrap")
-    def _omit_unused_batch_size(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _serialize(self, serialize: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
         """Serialize the section, omitting the default `batch_size` if `sampling` is "full".
 
         A config that sets both keys is rejected, so the saved config could otherwise not be run.
         """
-        keys = serialize(self)
+        keys = super()._serialize(serialize)
         if self.sampling == "full" and not self.has_batch_size:
             keys.pop("batch_size", None)
         return keys
@@ -638,7 +637,6 @@ class Config(Keys):
     if not TYPE_CHECKING:  # hidden from type checkers, so that editors show the keys above
 
         def __init__(self, /, **keys):
-            of_functions = user_options(keys, Config)
             keys = written_out(keys, Config)
             check_keys(keys, Config)
             missing = [] if {"steps", "epochs"} & {*keys} else ["steps"]
@@ -649,8 +647,6 @@ class Config(Keys):
             if missing:
                 raise UserError("is required; set it, or epochs", "steps")
             _check_workers(self)
-            for key, options in of_functions.items():  # with the nulls, for `removed_options`
-                getattr(self, key).model_fields_set.update(options)
 
     @property
     def simulates_on_gpu(self) -> bool:

@@ -11,6 +11,7 @@ from pydantic import (
     Field,
     PlainSerializer,
     WrapValidator,
+    model_serializer,
     model_validator,
 )
 
@@ -140,10 +141,10 @@ class Choice(BaseModel):
         """The section's undeclared keys, which are passed to the function that it selects."""
         return dict(self.model_extra or {})
 
-    @property
-    def removed_options(self) -> list[str]:
-        """The options of a user's function that were set to null."""
-        return sorted(self.model_fields_set - {*type(self).model_fields, *self.options})
+    @model_serializer(mode="wrap")
+    def _serialize(self, serialize: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+        """Keep the options that are None, even with `exclude_none`: a user's function gets them."""
+        return serialize(self) | {name: None for name, each in self.options.items() if each is None}
 
 
 class Kind(Choice):

@@ -6,7 +6,7 @@ import runpy
 import sys
 import sysconfig
 import traceback
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -129,22 +129,6 @@ def user_function(config: Config, key: str) -> Callable[..., Any] | None:
         return None
     function = name.object if isinstance(name, ObjectName) else import_function(name, f"{key}.name")
     return function if callable(function) else None
-
-
-def option_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each option that a user's function may not get as it is meant."""
-    for key in FUNCTION_SECTIONS:
-        if (function := user_function(config, key)) is None:
-            continue
-        section = getattr(config, key)
-        for name, parameter in signature(function).parameters.items():
-            has_default = parameter.default is not None and parameter.default is not parameter.empty
-            if name in section.removed_options and has_default:
-                yield (
-                    f"null removes {key}.{name}, so the function uses its default,"
-                    f" {parameter.default!r:.80}. To pass None, make None the default; otherwise"
-                    " set the key to the value that you want"
-                )
 
 
 def check_flags(config: Config) -> None:

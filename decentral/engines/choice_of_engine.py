@@ -6,7 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decentral.config.reading import Source, load, overridden_address
+from decentral.config.paths import expand_home
+from decentral.config.reading import Source, is_config_of_run, load, overridden_address
 from decentral.config.schema import Config
 from decentral.errors import UserError
 
@@ -20,6 +21,7 @@ def load_run(
     The result includes the warnings to give at the start. `resumed` is the directory of a run that
     may be continued, which keeps its engine.
     """
+    source = _as_stored(source)
     config = load(source, overrides)
     if "engine" in config.model_fields_set:
         return config, []
@@ -32,6 +34,22 @@ def load_run(
         f"this run is simulated in one process, and does not use {' and '.join(keys)}. Set"
         " engine=ray to run on a cluster, or engine=sim to avoid this warning"
     ]
+
+
+def _as_stored(source: Source) -> Source:
+    """Give the config of a run, or of a sweep's winner, the defaults with which it has trained."""
+    if not isinstance(source, str | Path):
+        return source
+    path = expand_home(source)
+    is_winner = path.match("winner*.yaml")
+    if not (is_winner or is_config_of_run(path)):
+        return source
+    from decentral.engines.checkpoints.resuming import with_first_defaults  # slow to import
+    from decentral.records.run_directory import load_stored, runs_of_sweep
+
+    if is_winner:
+        return with_first_defaults(load(path), runs_of_sweep(path.parent))
+    return with_first_defaults(load_stored(path), [path.parent])
 
 
 def describe_place(config: Config) -> str:

@@ -183,6 +183,11 @@ def is_run(path: Path) -> bool:
     return os.path.isfile(path / "config.yaml") or is_launched(path)
 
 
+def runs_of_sweep(path: Path) -> list[Path]:
+    """List the runs that have begun in the sweep directory `path`."""
+    return [each.parent for each in path.glob("points/*/metrics.jsonl")]
+
+
 def is_bucket(place: str) -> bool:
     """Return whether `place` is the bucket of a run with sites, rather than a run directory."""
     return "://" in place or (expand_home(place) / "run.json").is_file()

@@ -14,8 +14,8 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import choose_algorithm, outer_defaults
-from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import Choices
+from decentral.config.defaults import earlier_method_defaults
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
 from decentral.network.peer import PeerComm
@@ -184,16 +184,13 @@ def wrap(
     return wrapped
 
 
-def _begun_with(algorithm: Algorithm, choices: Choices, workers: int | None) -> Algorithm:
-    """Return `algorithm` with the defaults of a run that was begun with this number of `workers`.
-
-    None stands for a run of release 0.14 or an earlier one.
-    """
+def _begun_with(
+    algorithm: Algorithm, choices: Choices, workers: int, release: tuple[int, int]
+) -> Algorithm:
+    """Return `algorithm` with the defaults of a run that a `release` began with `workers`."""
     method = choices.algorithm
-    if workers is None:
-        options = earlier_method_defaults(method.name, method.options)
-    else:
-        options = outer_defaults(choices, workers)
+    options = outer_defaults(choices, workers)
+    options |= earlier_method_defaults(method.name, method.options, release)
     if options == outer_defaults(choices, choices.workers):
         return algorithm
     method = method.model_copy(update=options)

@@ -19,6 +19,7 @@ from tests.helpers.processes import run_on_ranks
 
 def streaming(**options):
     defaults = {"period": 4, "fragments": 1, "delay": 0, "keep": 0.0}
+    defaults["outer"] = {"name": "diloco", "momentum": 0.9}
     return PRESETS["streaming_diloco"](**defaults | options)
 
 

@@ -189,12 +189,20 @@ def test_a_float_default_makes_only_an_integer_a_float(given, expected):
     assert repr(received(config, function=tempered)["temperature"]) == expected
 
 
-@pytest.mark.slow
-def test_null_warns_unless_the_default_is_none(tmp_path):
-    config = load(config_with(hidden=None, extra=None))
-    assert config == load(config_with())
-    (warning,) = decentral.run(config, out=tmp_path).summary["warnings"]
-    assert "null removes task.hidden, so the function uses its default, 16" in warning
+def test_none_is_passed_and_stored_but_an_override_removes_the_option():
+    config = config_with(hidden=None)
+    assert received(config) == received(yaml.safe_load(dump(load(config)))) == {"hidden": None}
+    assert received(config, {"task.hidden": None}) == {}
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "expected"), [({}, {"hidden": None}, "16"), ({"hidden": None}, {}, "None")]
+)
+def test_a_resumed_run_keeps_none_or_the_default(first, later, expected, tmp_path):
+    decentral.run(config_with(**first), out=tmp_path)
+    again = decentral.run(config_with(**later), out=tmp_path, auto_resume=True, steps=3)
+    resumed = decentral.resume(tmp_path, steps=4)
+    assert again.summary["data"] == resumed.summary["data"] == f"{expected} NoneType None"
 
 
 @pytest.mark.slow

@@ -13,9 +13,12 @@ from decentral.analysis.results import groups
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.places import differences
 from decentral.analysis.sweeps.spec import read_sweep
+from decentral.config.reading import dump, load
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints import checkpoint_writer
+from decentral.engines.experiment import with_defaults
 from decentral.errors import RunError, UserError
+from decentral.training.optim import schedule_preview
 
 RUN = {
     "workers": 2,
@@ -28,6 +31,15 @@ RUN = {
     "network": {"compute_ms": 1},
 }
 DELAYED = {"period": 4, "delay": 2}
+OUTER = {"period": 2, "outer": {"name": "diloco"}}
+OTHER_DILOCOS = [  # with the key of their momentum
+    ({"name": "isoloco", "period": 2}, "algorithm.momentum"),
+    ({"name": "local_sgd", **OUTER}, "algorithm.outer.momentum"),
+    (
+        {"name": "streaming_diloco", "fragments": 1, "delay": 0, "keep": 0, **OUTER},
+        "algorithm.outer.momentum",
+    ),
+]
 
 
 def losses(config, **keys):
@@ -47,6 +59,25 @@ def test_diloco_has_the_advised_momentum(keys, momentum):
     result = decentral.run(RUN, **keys)
     assert result.config.algorithm.options["momentum"] == momentum
     assert result.metrics.loss.tolist() == losses(RUN, **keys, **{"algorithm.momentum": momentum})
+
+
+@pytest.mark.parametrize(("keys", "momentum"), [({}, 0.5), ({"workers": 5, "steps": 40}, 0.7)])
+@pytest.mark.parametrize(("method", "key"), OTHER_DILOCOS)
+def test_the_variants_of_diloco_have_its_momentum(method, key, keys, momentum):
+    config = RUN | {"algorithm": method} | keys
+    assert losses(config) == losses(config, **{key: momentum}) != losses(config, **{key: 0.9})
+
+
+def test_streaming_diloco_that_keeps_a_share_has_the_papers_momentum():
+    config = load(RUN | {"algorithm": {"name": "streaming_diloco"}})
+    assert with_defaults(config, 2).algorithm.options["outer"]["momentum"] == 0.9
+
+
+def test_a_resume_refuses_another_outer_rate(tmp_path):
+    config = RUN | {"algorithm": OTHER_DILOCOS[1][0]}
+    decentral.run(config, out=tmp_path)
+    with pytest.raises(UserError, match=r"keeps its algorithm\.outer\.lr"):
+        decentral.run(config, out=tmp_path, auto_resume=True, **{"algorithm.outer.lr": 0.1})
 
 
 def test_a_resume_with_more_steps_keeps_the_momentum(tmp_path):
@@ -109,13 +140,67 @@ def test_a_stored_run_without_the_option_keeps_the_earlier_default(
     assert resumed == losses(old)
 
 
+def set_version(directory, version):
+    stored = json.loads((directory / "format.json").read_text())
+    (directory / "format.json").write_text(json.dumps(stored | {"version": version}))
+
+
+@pytest.mark.parametrize(
+    ("method", "key", "version"),
+    [(RUN["algorithm"], "algorithm.momentum", "0.14.0"), *((*m, "0.15.0") for m in OTHER_DILOCOS)],
+)
+def test_an_earlier_run_is_repeated_and_resumed_with_its_momentum(
+    tmp_path, monkeypatch, method, key, version
+):
+    config = RUN | {"algorithm": method}
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_writer, "to_json", lambda c: to_json(c) | {"algorithm": method})
+        expected = losses(config, out=tmp_path, **{key: 0.9})
+    (tmp_path / "config.yaml").write_text(dump(load(config)))
+    set_version(tmp_path, version)
+    assert losses(tmp_path / "config.yaml") == expected
+    assert losses(tmp_path / "config.yaml", **{key: 0.5}) == losses(config)
+    longer = losses(config, steps=12, **{key: 0.9})
+    assert losses(config, steps=12, out=tmp_path, auto_resume=True) == longer
+
+
+def with_width(workers, seed, width=2):
+    x = torch.randn(16, 2)
+    return decentral.Task(nn.Linear(2, 2), nn.MSELoss(), (x, x), description=str(width))
+
+
+def test_a_sweep_of_0_15_and_its_winner_keep_the_momentum_and_the_default_for_none(tmp_path):
+    task = {"name": f"{__name__}:with_width", "batch_size": 2}
+    sweep = RUN | {"task": task, "algorithm": OTHER_DILOCOS[0][0], "compare": {"seeds": [0]}}
+    decentral.compare(sweep, out=tmp_path)
+    (first,) = (tmp_path / "points").iterdir()
+    remove_option(first, "algorithm", "momentum")
+    set_version(first, "0.15.0")
+    sweep |= {"task": task | {"width": None}, "compare": {"seeds": [0, 1]}}
+    decentral.compare(sweep, out=tmp_path, resume=True)
+    runs = read_all([tmp_path])
+    assert [run.release for run in runs] == [(0, 15), (0, 16)]
+    for each in *runs, decentral.run(tmp_path / "winner.yaml"):
+        assert (each.config.algorithm.options["momentum"], each.config.task.options) == (0.9, {})
+
+
+def test_linear_without_arguments_is_refused_but_a_stored_run_resumes(tmp_path, monkeypatch):
+    config = RUN | {"lr_schedule": {"name": "linear", "warmup": 2}}
+    with pytest.raises(UserError, match="use linear_to_zero"):
+        decentral.run(config)
+    with monkeypatch.context() as patch:
+        patch.setattr(schedule_preview, "_check_new_run", lambda *arguments: None)
+        decentral.run(config, out=tmp_path)
+    expected = losses(config, steps=12, **{"lr_schedule.total_iters": 5})
+    assert decentral.resume(tmp_path, steps=12).metrics.loss.tolist() == expected
+
+
 def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(tmp_path):
     sweep = RUN | {"compare": {"seeds": [0]}}
     decentral.compare(sweep, out=tmp_path)
     (first,) = (tmp_path / "points").iterdir()
     remove_option(first, "algorithm", "momentum")
-    stored = json.loads((first / "format.json").read_text())
-    (first / "format.json").write_text(json.dumps(stored | {"version": "0.14.0"}))
+    set_version(first, "0.14.0")
     decentral.compare(sweep | {"compare": {"seeds": [0, 1]}}, out=tmp_path, resume=True)
     (second,) = {*(tmp_path / "points").iterdir()} - {first}
     assert yaml.safe_load((second / "config.yaml").read_text())["algorithm"]["momentum"] == 0.9

@@ -1,5 +1,6 @@
 """`wrap` warns of settings that cost loss."""
 
+import copy
 import shutil
 from contextlib import contextmanager
 
@@ -10,6 +11,9 @@ from torch import nn
 
 import decentral
 from decentral.utils.messages import sent_to
+from decentral.wrapper.bucket import joining
+from decentral.wrapper.core.position import Position
+from decentral.wrapper.peers import method_state
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
@@ -53,16 +57,22 @@ def folder(tmp_path):
     dist.destroy_process_group()
 
 
+def first_step(optimizer, closes=False):
+    """Take a step with gradients of 1, and return how far the bias has moved."""
+    bias = optimizer.param_groups[0]["params"][1]
+    before = bias.detach().clone()
+    for parameter in optimizer.param_groups[0]["params"]:
+        parameter.grad = torch.ones_like(parameter)
+    optimizer.step()
+    if closes:
+        optimizer.close()
+    return (before - bias.detach())[0].item()
+
+
 def test_a_site_that_omits_the_outer_momentum_has_that_of_its_bucket(folder):
     def first_outer_step(**options):
         optimizer = wrapped("diloco", period=1, over=decentral.Bucket(folder), **options)
-        bias = optimizer.param_groups[0]["params"][1]
-        before = bias.detach().clone()
-        for parameter in optimizer.param_groups[0]["params"]:
-            parameter.grad = torch.ones_like(parameter)
-        optimizer.step()
-        optimizer.close()
-        return (before - bias.detach())[0].item()
+        return first_step(optimizer, closes=True)
 
     # Nesterov's first step is lr (1 + momentum) times the pseudo-gradient of 0.1.
     assert first_outer_step() == pytest.approx(0.07 * 1.5, rel=1e-4)
@@ -71,3 +81,52 @@ def test_a_site_that_omits_the_outer_momentum_has_that_of_its_bucket(folder):
     shutil.rmtree(folder)
     first_outer_step(momentum=0.9)
     assert first_outer_step() == pytest.approx(0.07 * (1 + 0.9 * 1.9), rel=1e-4)
+
+
+@pytest.mark.parametrize(("is_earlier", "momentum"), [(False, 0.5), (True, 0.9)])
+def test_a_site_has_the_momentum_with_which_its_bucket_began(
+    folder, monkeypatch, is_earlier, momentum
+):
+    def site(**outer):
+        outer = {"name": "diloco", **outer}
+        return wrapped("local_sgd", period=1, outer=outer, over=decentral.Bucket(folder))
+
+    with monkeypatch.context() as patch:
+        if is_earlier:
+            patch.setattr(joining, "method_defaults", lambda *arguments: {})
+        site().close()
+    with pytest.raises(decentral.UserError, match=r"algorithm\.outer is"):
+        site(lr=0.1)
+    assert first_step(site(), closes=True) == pytest.approx(0.07 * (1 + momentum), rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "momentum"),
+    [
+        ((0, 14), "diloco", 0.9),
+        ((0, 15), "diloco", 0.5),
+        ((0, 15), "isoloco", 0.9),
+        (None, "isoloco", 0.5),
+    ],
+)
+def test_a_loop_keeps_the_momentum_of_the_release_that_began_it(
+    group_of_one, monkeypatch, release, name, momentum
+):
+    def position(*arguments):
+        made = Position(*arguments)
+        made.release = release or made.release
+        return made
+
+    with monkeypatch.context() as patch:
+        patch.setattr(method_state, "Position", position)
+        optimizer = wrapped(name, period=3)
+    for _ in range(2):  # the mark must survive a second save
+        first_step(optimizer)
+        state = optimizer.state_dict()
+        optimizer = wrapped(name, period=3)
+        optimizer.load_state_dict(state)
+    bias = optimizer.param_groups[0]["params"][1]
+    expected = wrapped(name, period=3, momentum=momentum)
+    expected.load_state_dict(copy.deepcopy(state))
+    expected.param_groups[0]["params"][1].data.copy_(bias)
+    assert first_step(optimizer) == first_step(expected)

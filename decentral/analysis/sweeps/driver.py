@@ -60,16 +60,15 @@ from decentral.analysis.sweeps.warnings import (
     validity_warnings,
 )
 from decentral.analysis.sweeps.winners import write_winners
-from decentral.compat.sweeps import OLD_CLIPPING, has_earlier_defaults
+from decentral.compat.sweeps import OLD_CLIPPING
 from decentral.config import own_code
-from decentral.config.defaults import with_earlier_defaults
 from decentral.config.options import allowed
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets
 from decentral.engines.checkpoints.checkpoints import Checkpoints
-from decentral.engines.checkpoints.resuming import earlier_links
+from decentral.engines.checkpoints.resuming import with_first_defaults
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
@@ -88,7 +87,7 @@ from decentral.records.run_directory import (
     is_run,
     locked,
     read_code,
-    read_version,
+    runs_of_sweep,
     write_atomically,
 )
 from decentral.records.signals import Interruptible
@@ -290,11 +289,8 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
 
 def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
     """Give `jobs` the defaults of the release that began the sweep in `directory`."""
-    records = directory.glob("points/*/metrics.jsonl")
-    if not any(has_earlier_defaults(read_version(path.parent)) for path in records):
-        return jobs
-    configs = [with_earlier_defaults(job.point.config) for job in jobs]
-    configs = [load(each, links) if (links := earlier_links(each)) else each for each in configs]
+    runs = runs_of_sweep(directory)
+    configs = [with_first_defaults(job.point.config, runs) for job in jobs]
     points = [replace(job.point, config=each) for job, each in zip(jobs, configs, strict=True)]
     return [job._replace(point=point) for job, point in zip(jobs, points, strict=True)]
 

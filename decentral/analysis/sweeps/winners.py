@@ -127,8 +127,8 @@ def _config_of(sweep: Sweep, point: Point, group: Group) -> dict[str, Any]:
     changes = {"name": f"{sweep.name}-winner", "ray.address": None, "faults": None}
     raw = override(raw, changes)
     kept = _without_nulls(raw)
-    for key, options in user_options(raw, Config).items():  # their nested nulls are values
-        kept[key] |= {name: value for name, value in options.items() if value is not None}
+    for key, options in user_options(raw, Config).items():  # their nulls are values
+        kept[key] |= options
     return kept
 
 

@@ -3,7 +3,7 @@
 import math
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +18,7 @@ from decentral.config.changes import (
     check_changes,
     is_learning_rate,
 )
-from decentral.config.defaults import with_stored_defaults
+from decentral.config.defaults import null_options, with_earlier_defaults, with_stored_defaults
 from decentral.config.epochs import (
     lacks_epoch,
     schedule_length,
@@ -307,6 +307,16 @@ def _resumed_from(
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     _check_length(newest, before, config)
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def with_first_defaults(config: Config, runs: Iterable[Path]) -> Config:
+    """Return `config` with the defaults of the earliest release that wrote one of the `runs`."""
+    release = min(map(run_directory.read_version, runs), default=None)
+    if release is None or release >= (0, 16):
+        return config
+    changes = null_options(config) | (earlier_links(config) if release < (0, 15) else {})
+    config = with_earlier_defaults(config, release)
+    return load(config, changes) if changes else config
 
 
 def earlier_links(config: Config) -> dict[str, bool]:

@@ -9,7 +9,6 @@ from decentral.algorithms import PRESETS
 from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import discarded_steps
 from decentral.config.epochs import steps_for_samples
-from decentral.config.user_code import option_warnings
 from decentral.engines.checkpoints import task_file
 from decentral.engines.clock.options import unused_all_reduce
 from decentral.engines.evaluation.directions import announce_directions
@@ -29,8 +28,6 @@ from decentral.utils.messages import say, warn
 
 def announce(experiment: Experiment, resumes: bool) -> None:
     """Tell the user what to know before a run starts or, if it `resumes`, continues."""
-    for warning in option_warnings(experiment.config):
-        warn(warning)
     _about_training(experiment, resumes)
     _about_method(experiment)
     if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):

@@ -60,11 +60,6 @@ def preview(
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
     for mistake in _mistakes(config, rates, timing):
         warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
-    if name == "linear" and 0 < timing.warmup_steps < rates.argmax():
-        warn(
-            "lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
-            " for a linear decay, use linear_to_zero"
-        )
 
 
 def _check_new_run(
@@ -74,8 +69,16 @@ def _check_new_run(
     rates: np.ndarray,
     timing: Timing,
 ) -> None:
-    """Raise UserError for a warm-up that trains nothing, or a milestone that no run can reach."""
+    """Raise UserError for a warm-up at rate 0, an unreachable milestone or a bare `linear`."""
     assert config.lr_schedule is not None
+    arguments = config.lr_schedule.options.keys() & {"start_factor", "end_factor", "total_iters"}
+    if config.lr_schedule.name == "linear" and not arguments:
+        raise UserError(
+            "linear is torch's LinearLR, which without arguments rises for 5 steps and then stays"
+            " constant. For a linear decay, use linear_to_zero; to keep the rise, set"
+            " lr_schedule.total_iters=5",
+            "lr_schedule",
+        )
     if timing.warmup_steps and rates.any():
         make(optimizer := make_optimizer([torch.zeros(1)]))
         if not any(group["lr"] for group in optimizer.param_groups):

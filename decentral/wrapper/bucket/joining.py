@@ -3,16 +3,18 @@
 import math
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
 from pydantic import ValidationError
 
-from decentral.algorithms import Algorithm
+from decentral.algorithms import PRESETS, Algorithm
+from decentral.algorithms.outer import choose_outer
 from decentral.algorithms.outer_advice import method_defaults
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import choices_of
+from decentral.config.defaults import earlier_method_defaults, stored_method_defaults
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing
 from decentral.records.storage import Damaged, StorageError
@@ -94,11 +96,13 @@ def begin_or_join(store: Store, proposed: Run) -> Run:
         UserError: If the existing run has a different model, method, or step or token limit.
     """
     method = _method_as_given(proposed)
-    defaults = _as_settings(method_defaults(method.get("name", ""), method, None, 1))
+    name = method.get("name", "")
+    defaults = _as_settings(method_defaults(name, method, None, 1))
     create(store, RUN, proposed.model_copy(update={"same": proposed.same | defaults}))
     run = open_run(store)
-    stored = _as_settings(method_of(run)) | _shared_settings(run)
-    wanted = _shared_settings(proposed) | {key: stored.get(key) for key in defaults}
+    begun = method_of(run)
+    stored = _shared_settings(run) | _as_settings(begun)
+    wanted = _shared_settings(proposed) | _as_settings(stored_method_defaults(name, method, begun))
     if run.format == FORMAT:
         for total in ("total_steps", "total_tokens"):
             if getattr(proposed, total) is not None:
@@ -125,9 +129,12 @@ def method_of(run: Run) -> dict[str, Any]:
 
 def with_settings_of(run: Run, algorithm: Algorithm) -> Algorithm:
     """Return a site's `algorithm` with the outer settings of `run`, which the site may omit."""
-    if algorithm.name not in ("diloco", "sparseloco"):
-        return algorithm
-    return choose_algorithm(choices_of(workers=1, optimizer="sgd", algorithm=method_of(run)))
+    method = method_of(run)
+    if algorithm.name in PRESETS:
+        return choose_algorithm(choices_of(workers=1, optimizer="sgd", algorithm=method))
+    if "outer" in method:
+        return replace(algorithm, outer=choose_outer(method["outer"], "algorithm.outer"))
+    return algorithm
 
 
 def _method_as_given(run: Run) -> dict[str, Any]:

@@ -17,12 +17,12 @@ class Position:
 
     Attributes:
         steps: Number of completed steps, excluding those that a GradScaler skips on all workers.
-        has_earlier_defaults: Whether the run was begun with release 0.14 or an earlier one.
+        release: The release whose defaults the run began with. All up to 0.14 count as 0.14.
     """
 
     def __init__(self, schedule: Schedule, device: torch.device):
         self.steps = 0
-        self.has_earlier_defaults = False
+        self.release = 0, 16
         self._schedule = schedule
         # The number of steps trained since the last global average, and the sum of their losses.
         self._steps_since_average = 0
@@ -74,9 +74,9 @@ class Position:
         `number` is the index of this worker, and `bytes_sent` is its own count.
         """
         step, loss = self._pending_average or (-2, math.nan)
-        # Runs that were begun after 0.14 store the number of workers with a minus sign. A further
-        # key or entry would keep torch.distributed.checkpoint from loading older files.
-        signed = workers if self.has_earlier_defaults else -workers
+        # The number of workers also encodes the release. A further key or entry would keep
+        # torch.distributed.checkpoint from loading older files.
+        signed = {(0, 14): workers, (0, 15): -workers, (0, 16): -workers - 0.5}[self.release]
         numbers = [signed, number, self.steps, self._steps_since_average, bytes_sent]
         state = self._schedule.state
         return torch.tensor(
@@ -96,7 +96,7 @@ class Position:
                 " run that saved it, or load only the model"
             )
         signed, number, self.steps, self._steps_since_average, sent = map(int, saved[:5].tolist())
-        self.has_earlier_defaults = signed > 0
+        self.release = (0, 14) if signed > 0 else (0, 15) if signed == saved[0] else (0, 16)
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
         return abs(signed), number, sent

@@ -81,7 +81,7 @@ class MethodState:
         outer_device: torch.device | str | None,
         by_speed: bool,
         settings: str,
-        begun_with: Callable[[int | None], Algorithm],
+        begun_with: Callable[[int, tuple[int, int]], Algorithm],
     ):
         self._model = model
         self._optimizers = optimizers
@@ -185,8 +185,7 @@ class MethodState:
         workers, number, sent = self.position.load(progress)
         comm.continue_from(sent)
         self._first_workers = int(numbers.get("first_workers", workers))
-        is_earlier = self.position.has_earlier_defaults
-        algorithm = self._begun_with(None if is_earlier else self._first_workers)
+        algorithm = self._begun_with(self._first_workers, self.position.release)
         if algorithm is not self._algorithm:
             self._algorithm = algorithm
             self.renew_replica(comm)

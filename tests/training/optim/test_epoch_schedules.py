@@ -79,7 +79,6 @@ def test_a_resume_within_an_epoch_follows_the_longer_run(tmp_path, options):
         ({"name": "step", "milestones": [1, 2]}, "stays below 0.002"),
         ({"name": "step", "milestones": [24, 25], "warmup": 5}, "never drops at [25]"),
         ({"name": "cosine", "T_max": 6}, "rises again"),
-        ({"name": "linear", "warmup": 3}, "only rises"),
         ({"name": "linear", "warmup": 3, "start_factor": 1.0, "end_factor": 0.5}, None),
         ({"name": "every", "step_size": 2, "interval": "epoch"}, None),
         ({"name": "one_cycle"}, None),
