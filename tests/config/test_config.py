@@ -306,4 +306,4 @@ def test_non_breaking_spaces_count_as_spaces_outside_names_and_quotes(tmp_path):
 def test_a_long_text_is_decoded_wherever_its_sample_ends(encoding, start, monkeypatch):
     monkeypatch.setattr(decoding, "BLOCK", 16)
     text = f"{start}x é 😊😊😊😊 €€€ " * 9
-    assert decoding.decode(text.encode(encoding)) == text
+    assert decoding.decode(text.encode(encoding), "text") == text

@@ -185,8 +185,8 @@ def test_a_task_checks_its_data():
         task((x,))
     with pytest.raises(UserError, match="at least one sample"):
         task((x[:0], y[:0]))
-    with pytest.raises(UserError, match=r"`train` must be a tuple of tensors.*of ndarray"):
-        task((x.numpy(), y.numpy()))
+    with pytest.raises(UserError, match=r"`train` must be a Dataset, or a tuple.*of list"):
+        task((x.tolist(), y.tolist()))
     with pytest.raises(UserError, match=r"map-style.*got generator"):
         task(i for i in range(3))
 

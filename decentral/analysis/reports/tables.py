@@ -82,9 +82,9 @@ def settings_columns(results: Results) -> dict[str, list[str]]:
 
 
 def worth_columns(results: Results) -> dict[str, list[str]]:
-    """Format each group's worth under the title `worth`, or return {} if no group has one."""
+    """Format each group's worth under the title `speed-up`, or return {} if no group has one."""
     worths = [str(results.worths.of(group)) for group in results.groups]
-    return {"worth": worths} if {*worths} != {"–"} else {}
+    return {"speed-up": worths} if {*worths} != {"–"} else {}
 
 
 def value_text(group: Group, key: str) -> str:
@@ -148,7 +148,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         caption.append("Groups are compared on the seeds that they share.")
     if is_main_shown and worth_columns(results):
         loss = results.worths.loss.title
-        caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
+        caption.append(f"Speed-up: over one machine, in time to reach the same {loss}.")
     order = [row for _, rows in results.panels for row in rows]
     return Table(
         " ".join([*caption, *_moments(shown, results)]),
@@ -187,7 +187,7 @@ def one_machine(results: Results) -> list[Table]:
         ]
         for group in results.references
     ]
-    caption = "One machine with less and more time. The worth is interpolated between these runs."
+    caption = "One machine with less and more time. Speed-ups are interpolated between these runs."
     return [Table(caption, ["", "steps", loss.title], rows)] if rows else []
 
 

@@ -69,7 +69,7 @@ class CompareConfig(Keys):
     budget: Budget | None = None
     """Gives each run the same simulated seconds or bytes, instead of the same steps."""
     one_machine: bool | Annotated[list[Positive], Field(min_length=2)] = False
-    """Adds one-machine runs, against which each method's worth is measured. A list gives their
+    """Adds one-machine runs, against which each speed-up is measured. A list gives their
     lengths as multiples of the budget or of `steps`; `true` doubles from 0.25 up to the number of
     workers."""
     baseline: str | None = None

@@ -84,7 +84,9 @@ def worths_of(groups: Sequence[Group], all_runs: Sequence[Run]) -> Worths:
                 curves[reference][length] = values
                 by_run |= {run.path: Worth(length) for run in seeds}
         else:
-            warnings.append(f"{seeds[0].method} has diverged or failed, so no worth is based on it")
+            warnings.append(
+                f"{seeds[0].method} has diverged or failed, so no speed-up is based on it"
+            )
     for group in groups:
         first = group.runs[0]
         curve = curves[first.sweep, first.point.reference]
@@ -104,7 +106,7 @@ def worths_of(groups: Sequence[Group], all_runs: Sequence[Run]) -> Worths:
         else:
             worth = Worth()
             warnings.append(
-                f"{group.method} has no worth, because one machine stops improving after"
+                f"{group.method} has no speed-up, because one machine stops improving after"
                 f" {max(falling):g} times the length, as in overfitting; use a smaller budget or"
                 " more data"
             )

@@ -71,7 +71,7 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
             heading = title(recorded_name(known[name]), results.groups)
             columns.append((heading, partial(_spread, known[name])))
     if compare.one_machine:
-        columns.append(("worth", lambda group: str(results.worths.of(group))))
+        columns.append(("speed-up", lambda group: str(results.worths.of(group))))
     for name, heading in COSTS.items():
         if compare.budget is None or name != compare.budget.column:
             columns.append((heading, partial(cost_text, results, name)))
@@ -104,5 +104,5 @@ def _remarks(sweep: Sweep, picked: Sequence[Picked], omitted: int) -> list[str]:
     if compare.finalists is not None and compare.finalists.best is not None:
         remarks.append("Compare only rows with the same seeds; the report has all differences.")
     if compare.one_machine:
-        remarks.append("Worth: the speed-up over one machine, in time to reach the same loss.")
+        remarks.append("Speed-up: over one machine, in time to reach the same loss.")
     return remarks

@@ -341,7 +341,7 @@ def _check_budget(compare: CompareConfig) -> None:
             )
         if compare.budget is None and "steps" in keys:
             raise UserError(
-                "the worth of a method requires the same steps for all; remove it, or"
+                "a speed-up over one machine needs the same steps for all; remove it, or"
                 " compare.one_machine",
                 f"compare.methods.{name}.steps",
             )
@@ -732,7 +732,7 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
         }
         if len(lengths) > len(dict(lengths)):
             raise UserError(
-                "the worth of a method requires the same steps for all, but the epochs of these"
+                "a speed-up over one machine needs the same steps for all, but the epochs of these"
                 " runs differ; count steps, also in lr_schedule, or remove compare.one_machine",
                 "epochs",
             )

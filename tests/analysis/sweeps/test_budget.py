@@ -369,7 +369,7 @@ class TestReport:
         steps = race.best.step[race.best.method == "local"]
         assert steps.min() < steps.max()
         text = (race.directory / "report/table.md").read_text()
-        assert "|  | runs | picked lr | steps | test loss | worth |" in text
+        assert "|  | runs | picked lr | steps | test loss | speed-up |" in text
         assert f"| local | 2 seeds | 0.375 | {steps.min()} to {steps.max()} |" in text
         assert "| One-machine-x0.25 | 10 |" in text
         assert "Test loss: difference from parallel" in text

@@ -106,6 +106,7 @@ SCHEDULES = {
     "linear": {},
     "linear_to_zero": {},
     "one_cycle": {"max_lr": 1.0, "total_steps": 900},
+    "plateau": {},
     "polynomial": {},
     "step": {"milestones": [450, 898], "gamma": 0.5},
     "every": {"step_size": 100, "gamma": 0.8},

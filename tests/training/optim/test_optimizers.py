@@ -356,7 +356,7 @@ def rates(name, options, steps=STEPS, lr=0.2, name_of_optimizer="sgd"):
 
 
 def test_every_schedule_is_tested_here():
-    assert SCHEDULES.keys() == LR_SCHEDULES.keys()
+    assert SCHEDULES.keys() == LR_SCHEDULES.keys() - {"plateau"}  # see test_own_evaluation.py
 
 
 @pytest.mark.parametrize("steps", [1, 2, 7, 400])
