@@ -245,7 +245,9 @@ def test_bad_input_is_refused_by_its_key(sweep, key):
 @pytest.mark.parametrize("by", ["eval_loss", "own_loss"])
 def test_the_test_set_is_nothing_to_pick_by(sweep, by, tmp_path):
     with pytest.raises(UserError, match=r"compare\.pick\.by: .*validation_loss"):
-        decentral.compare(sweep, tmp_path, **{"compare.pick": {"keys": ["optimizer.lr"], "by": by}})
+        decentral.compare(
+            sweep, out=tmp_path, **{"compare.pick": {"keys": ["optimizer.lr"], "by": by}}
+        )
 
 
 def test_a_run_says_that_a_sweep_is_none(sweep):
