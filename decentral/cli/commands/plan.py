@@ -66,12 +66,12 @@ def plan(
         float | None, Option(help="Computation time of one step on one worker.")
     ] = None,
     codec_ms: Annotated[
-        float,
+        float | None,
         Option(
             help="Time that a worker spends on the codec for each average. decentral profile"
-            " measures it."
+            " measures it. By default, 12% of a step's computation."
         ),
-    ] = 0,
+    ] = None,
     ddp_overlap: Annotated[
         bool,
         Option(

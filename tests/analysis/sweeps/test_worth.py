@@ -104,11 +104,9 @@ def test_the_first_choice_for_the_transformer_is_among_the_fastest_whole_jobs(sl
 
 
 @pytest.mark.slow
-def test_the_first_choice_for_the_resnet_is_among_the_fastest_except_for_16_bits():
-    """`plan` does not offer 16 bits, which are faster here. docs/plan.md recommends them."""
+def test_the_first_choice_for_the_resnet_is_among_the_fastest():
     runs = json.loads((NETWORKS / "beside_ray_train.json").read_text())["runs"]
     seconds = {run["method"]: run["parts_s"]["training"] for run in runs}
-    assert seconds.pop("parallel_sgd, 16 bits") <= 1.05 * seconds.pop(headline.FP16)
     first = first_choice(322_000, 120, 400, 0.0314).candidate
     assert seconds[f"{first.method}, {first.precision}"] <= 1.05 * min(seconds.values())
 

@@ -14,7 +14,7 @@ from decentral.cli.tools.plan.options import METHODS
 from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.network.codecs.chunks import encoded_size, split_into_chunks
-from decentral.network.codecs.quantization import BITS, Bits
+from decentral.network.codecs.quantization import BFLOAT16_BITS, BITS, Bits, MessageBits
 from decentral.topology import GENERATORS, name_or_file
 
 PERIODS = (2, 4, 8, 16, 32)
@@ -23,7 +23,8 @@ GOSSIP_PERIOD = 8  # of Gossip-PGA in headline.json
 # The method, topology and period of the whole jobs in headline.json, which have no overlap.
 BENCHMARKED = ("gossip_pga", "one_peer_exponential", GOSSIP_PERIOD), ("local_sgd", None, 4)
 MODEL_BITS: tuple[Bits, ...] = (4, 2)  # of methods that send models
-GRADIENT_BITS: tuple[Bits, ...] = (4, 2, 1)  # 8 bits would save at most a few percent of the steps
+# 8 bits would save at most a few percent of the steps.
+GRADIENT_BITS: tuple[MessageBits, ...] = (16, 4, 2, 1)
 MAX_OVERLAP_PERIOD = 8  # after longer periods, a late correction requires a lower learning rate
 AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
 MAX_COMPLETE_WORKERS = 16  # the complete graph is a candidate up to this number of workers
@@ -62,7 +63,7 @@ class Candidate:
     delay: int = 0
     code: str | None = None
     outer: OuterSettings | None = None
-    bits: Bits | None = None
+    bits: MessageBits | None = None
     overlap: bool = False
     ddp_overlap: bool = False
     ddp_recipe: bool = False
@@ -111,6 +112,8 @@ class Candidate:
     @property
     def network(self) -> dict[str, Any]:
         """The candidate's overrides of the `network` section, as dotted keys."""
+        if self.bits == BFLOAT16_BITS:  # a cast takes almost no time
+            return {"network.codec_ms": 0}
         return {"network.overlap": True} if self.ddp_overlap else {}
 
     @property
@@ -150,6 +153,8 @@ class Candidate:
         numbers = sum(map(math.prod, shapes))
         if codec := self.options.get("wire") or self.options.get("compression"):
             return COMPRESSORS[codec.pop("name")](**codec).size(torch.zeros(numbers, dtype=dtype))
+        if self.bits == BFLOAT16_BITS:
+            return numbers * torch.bfloat16.itemsize
         if self.bits is not None:
             return encoded_size(split_into_chunks(shapes, self.bits), n)
         return numbers * dtype.itemsize

@@ -68,8 +68,9 @@ def estimate_for_hosts(
         size = round(parameters) * bytes_of_number(sent_as(candidate, dtype))
         codec_s = 0.0
     else:
+        assert candidate.bits != 16, "no candidate for hosts has 16 bits"
         size = parameters * quantized_bytes(candidate.bits)
-        codec_s = options.codec_ms * 1e-3
+        codec_s = options.codec_s(cluster.compute_s)
     step_s = seconds_of_step(candidate, clock, size) + codec_s
     model_bytes = model_copies(candidate) * parameters * DTYPES[dtype].itemsize
     if candidate.bits is not None and has_feedback(candidate.bits):

@@ -18,6 +18,8 @@ METHODS = (
     "diloco",
     "choco_sgd",
 )
+# Codec time per average, in steps: 48 of 400 ms for the transformer of benchmarks/networks.
+CODEC_SHARE = 0.12
 
 
 def _parse_epochs(value: Any) -> Any:
@@ -63,13 +65,18 @@ class HostOptions(_Options):
 
 
 class Work(_Options):
-    """The length of the training, if known, and whether the workers' data are iid."""
+    """The length of the training, if known, the kind of data, and the time of the codec."""
 
     steps: int | None = Field(default=None, ge=1)
     data: Literal["iid", "non_iid"] = "iid"
     epochs: Annotated[dict[str, Annotated[float, Field(gt=0)]], BeforeValidator(_parse_epochs)] = {}
     samples: int | None = Field(default=None, ge=1)
     batch: int | None = Field(default=None, ge=1)
+    codec_ms: float | None = Field(default=None, ge=0)
+
+    def codec_s(self, compute_s: float) -> float:
+        """Return the codec's time for each average, if a step computes for `compute_s`."""
+        return CODEC_SHARE * compute_s if self.codec_ms is None else self.codec_ms * 1e-3
 
 
 class PlanOptions(Work, HostOptions, ClusterOptions):
@@ -77,7 +84,6 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
 
     parameters: float | None = Field(default=None, ge=1, allow_inf_nan=False)
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
-    codec_ms: float = Field(default=0, ge=0)
     ddp_overlap: bool = False
     method: list[str] = []
     topology: list[str] = []

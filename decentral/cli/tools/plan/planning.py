@@ -200,8 +200,8 @@ def _plan(options: PlanOptions) -> Plan:
         shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
         scale = 1.0
     cluster = Cluster.build(options, size)
-    codec_s = options.codec_ms * 1e-3
-    base["network"] = cluster.section | ({"codec_ms": options.codec_ms} if codec_s else {})
+    codec_s = options.codec_s(cluster.compute_s)
+    base["network"] = cluster.section | ({"codec_ms": codec_s * 1e3} if codec_s else {})
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     if options.ddp_overlap:
         considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]

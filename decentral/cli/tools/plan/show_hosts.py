@@ -11,7 +11,7 @@ from decentral.cli.tools.plan.options import HostOptions
 from decentral.cli.tools.plan.planning import HostPlan
 from decentral.cli.tools.plan.quality import DELAY_COSTS, evidence_in_words
 from decentral.cli.tools.plan.show_plan import (
-    CODEC_IS_FREE,
+    ASSUMED_CODEC,
     empty_table,
     one_machine_notice,
     wrapped,
@@ -167,7 +167,7 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
         shares = ", ".join(f"{c.precision} {kept(c)}" for c in quantized)
         yield from _wrapped(
             f"bits: share of data parallel training's gain over one host that was kept: {shares}."
-            + f" {CODEC_IS_FREE}" * (not options.codec_ms)
+            + f" {ASSUMED_CODEC}" * (options.codec_ms is None)
         )
     known = [e for e in rows if e.reported is not None]
     if known:

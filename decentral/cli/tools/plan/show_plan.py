@@ -19,7 +19,7 @@ from decentral.utils.units import written
 WIDTH = 80
 OPTIONS_WIDTH = len("one_peer_exponential")
 SIMILAR = 0.05  # relative difference in time below which a variant of a method gets no row
-CODEC_IS_FREE = "Quantizing is assumed to take no time; if you know better, add --codec-ms."
+ASSUMED_CODEC = "Quantizing is assumed to take 12% of a step; to change that, add --codec-ms."
 SPENT_ON = {
     "compute": "computing",
     "neighbours": "gossip",
@@ -71,8 +71,8 @@ def _parallel_sgd(plan: Plan) -> Iterator[Text]:
             f"parallel_sgd with {gradients} needs {_time_over_one(plan, e.candidate, e.step_s)} of"
             f" one machine's time to reach the same loss. {evidence_in_words()}"
         )
-        if e.candidate.bits is not None and not plan.codec_s:
-            text += f" {CODEC_IS_FREE}"
+        if plan.work.codec_ms is None:
+            text += f" {ASSUMED_CODEC}"
         yield Text("\n".join(["", *wrapped(text)]))
 
 

@@ -99,7 +99,7 @@ def nearest_measured(workers: int) -> int:
 
 def kept(candidate: Candidate) -> Range:
     """Return the fraction of DDP's gain over one machine that the candidate's `bits` keep."""
-    return Range(1, 1) if candidate.bits is None else KEPT[candidate.bits]
+    return Range(1, 1) if candidate.bits in (None, 16) else KEPT[candidate.bits]
 
 
 def extra_steps(
