@@ -1,4 +1,5 @@
-# FedAvg against Gossip-PGA, on the four clients of federated.py.
+# FedAvg against Gossip-PGA, on the four clients of federated.py. Only FedAvg weights clients by
+# their number of samples.
 workers: 4
 epochs: 30
 task: {name: "federated:clients"}

@@ -89,7 +89,7 @@ AXES = (
     Axis("tokens", "tokens_trained", "tokens", "count"),  # recorded by sites
 )
 # Settings get a chart only if they change during a run.
-SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
+SETTINGS = ("period", "lr", "plateaus", "workers", "workers_lost", "workers_waiting", "batch_size")
 
 
 def is_monitor(column: str) -> bool:
