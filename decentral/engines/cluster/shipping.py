@@ -20,7 +20,7 @@ from ray import cloudpickle
 from torch import Tensor
 
 from decentral.engines.cluster.pieces import PIECE_BYTES, blocks_of, in_pieces, is_dense
-from decentral.inspection.uncopyable import copy_error
+from decentral.errors import UserError, first_line
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.model.module_copies import is_expanded
 
@@ -73,10 +73,11 @@ class Shipped:
         try:
             pickler.dump(value)
         except (TypeError, RuntimeError, pickle.PicklingError) as error:
-            refusal = copy_error("Ray's workers get a copy of what you pass", value, "", error)
-            if refusal is None:
-                raise
-            raise refusal from error
+            raise UserError(
+                "Ray's workers get a copy of what you pass, but a part of it cannot be copied:"
+                f" {first_line(error)}. Create objects such as files, locks and log writers in the"
+                " function that uses them"
+            ) from error
         pickler.dump([*pickler.definitions])  # as references into the first pickle
         pickled = file.getvalue()
         size = _piece_bytes(len(pickled))

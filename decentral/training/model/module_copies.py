@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.errors import UserError, first_line
 from decentral.inspection.closures import Rebinder
 from decentral.inspection.snapshot import Snapshot
-from decentral.inspection.uncopyable import copy_error
 from decentral.training.model.user_objects import functions_of
 
 
@@ -37,11 +37,12 @@ def copy_with_memo(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
             memo[id(buffer)] = buffer.clone()  # deepcopy rejects compressed sparse layouts
     try:
         copied = copy.deepcopy(module, memo)
-    except (TypeError, RuntimeError, pickle.PicklingError) as error:
-        refusal = copy_error("each worker needs a copy of the model", module, "model", error)
-        if refusal is None:
-            raise
-        raise refusal from error
+    except (TypeError, pickle.PicklingError) as error:  # a RuntimeError may be a lack of memory
+        raise UserError(
+            "each worker needs a copy of the model, but a part of it cannot be copied:"
+            f" {first_line(error)}. Keep objects such as files, locks and log writers outside of"
+            " the model, or define their __deepcopy__"
+        ) from error
     rebinder = Rebinder(memo)
     rebinder.rebind_all()
     for old, new in zip(module.parameters(), copied.parameters(), strict=True):
