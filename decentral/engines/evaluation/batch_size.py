@@ -21,7 +21,6 @@ from decentral.engines.evaluation.scoring import (
     EvaluationPlan,
     Scoring,
 )
-from decentral.engines.evaluation.single_process import checking_collectives
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.tasks import Data, length
@@ -78,8 +77,7 @@ def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) ->
     data, samples = spread_samples(experiment, plan.batch_size)
     if len(samples):
         x = model.gather(model.x)
-        with checking_collectives():
-            Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
+        Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
 
 
 def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool:

@@ -38,7 +38,7 @@ from decentral.engines.evaluation.queues import find_queues
 from decentral.engines.evaluation.scoring import (
     EvaluationPlan,
 )
-from decentral.engines.evaluation.single_process import checking_collectives, single_process
+from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.network.checksums import digest
@@ -83,7 +83,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     data, samples = spread_samples(experiment, size)
     if not len(samples):  # a stream without a test set
         return EvaluationPlan(size)
-    with checking_collectives(), single_process():
+    with single_process():
         trial, plan, sample_bytes = _try_metrics(experiment, model, data, samples, size)
     several = samples
     if len(samples) < MIN_TRIAL_SAMPLES:
@@ -160,7 +160,7 @@ def _with_batches(
     experiment, model = trial.experiment, trial.model
 
     def loss_of(numbers: Tensor) -> BatchLoss:
-        with checking_collectives(), single_process():
+        with single_process():
             return trial.loss_of(samples[numbers % len(samples)])
 
     if is_collated(trial.data) or experiment.task.loss not in CROSS_ENTROPIES:
@@ -185,7 +185,7 @@ def _find_means(
 
     few = samples[:: math.ceil(len(samples) / MAX_TRIAL_SAMPLES)]
     means = MeanTrial(trial, plan)
-    with checking_collectives(), single_process():
+    with single_process():
         return means.find_means(few, has_batch_loss), means.warnings
 
 

@@ -8,9 +8,8 @@ has no default group, so it gets one if the user's code fails without.
 
 import os
 import sys
-import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,16 +17,10 @@ import torch.distributed as dist
 
 # Its functions keep the default group of the time of this import, so there must be none yet.
 import torch.distributed.nn.functional  # noqa: F401
-from torch.overrides import TorchFunctionMode
 
 from decentral.config.schema import Config
-from decentral.errors import UserError, first_line
 from decentral.network.tcp.sockets import LOCAL, interface_of
 
-RULE = (
-    "each process evaluates in a default process group of its own, so do not store a group or its"
-    " size; pass no `group`, and call get_world_size() and get_rank() in each pass"
-)
 _GROUPS_OF_ONE: WeakKeyDictionary[dist.ProcessGroup, Any] = WeakKeyDictionary()  # by default group
 
 
@@ -37,7 +30,7 @@ def single_process() -> Iterator[None]:
 
     FSDP is not affected, because it passes its group to each collective.
     """
-    if not _has_other_processes():
+    if not dist.is_initialized() or dist.get_world_size() == 1:
         yield
         return
     world = dist.group.WORLD
@@ -86,35 +79,3 @@ def _default_group_of_one() -> Iterator[None]:
         yield
     finally:
         dist.destroy_process_group()
-
-
-def checking_collectives() -> AbstractContextManager[Any]:
-    """Return a context for trials, which refuses collectives that bypass `single_process`."""
-    return _CheckingCollectives() if _has_other_processes() else nullcontext()
-
-
-def _has_other_processes() -> bool:
-    return dist.is_initialized() and dist.get_world_size() > 1
-
-
-class _CheckingCollectives(TorchFunctionMode):
-    """Raises UserError if a collective of the user's code fails, or involves other processes."""
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
-        kwargs = kwargs or {}
-        if getattr(func, "__module__", None) != dist.all_reduce.__module__ or _is_in_fsdp():
-            return func(*args, **kwargs)
-        if (size := dist.get_world_size(kwargs.get("group"))) > 1:
-            raise UserError(f"{func.__name__} uses a group of {size} processes, but {RULE}")
-        try:
-            return func(*args, **kwargs)
-        except (RuntimeError, ValueError) as error:
-            raise UserError(f"{func.__name__} fails ({first_line(error)}); {RULE}") from error
-
-
-def _is_in_fsdp() -> bool:
-    """Return whether FSDP is among the callers. Its hooks return before the user's layers run."""
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return any(name.startswith("torch.distributed.fsdp") for name in modules)

@@ -2,7 +2,6 @@
 
 import os
 import sys
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,10 +10,6 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.cluster.worker_parts import build_model
-from decentral.engines.cluster.worker_start import Loaded, try_on_worker
-from decentral.engines.evaluation.batch_size import try_batch
-from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare, with_evaluation
 from decentral.errors import UserError
@@ -45,20 +40,7 @@ def contrastive(output, target):
     return nn.functional.cross_entropy(output @ target.T, own)
 
 
-def storing(kind):
-    """Return a loss that keeps the default group, or its size, of the time of this call."""
-    group, size = dist.group.WORLD, dist.get_world_size()
-
-    def loss(output, target):
-        count = size if kind == "size" else dist.get_world_size(group)
-        parts = [torch.empty_like(target) for _ in range(count)]
-        dist.all_gather(parts, target, None if kind == "size" else group)
-        return (output @ torch.cat(parts).T).mean()
-
-    return loss
-
-
-def task(workers, seed, stores: str = "", norm: bool = False):
+def task(workers, seed, norm: bool = False):
     import torchmetrics
 
     torch.manual_seed(seed)
@@ -67,8 +49,7 @@ def task(workers, seed, stores: str = "", norm: bool = False):
     model = nn.Sequential(nn.Linear(5, 7), middle, nn.Linear(7, 3))
     # This metric is a sum, so it changes if samples count twice.
     metrics = {"distance": torchmetrics.MinkowskiDistance(p=2).set_dtype(torch.float64)}
-    loss = storing(stores) if stores else contrastive
-    return decentral.Task(model, loss, data, data, metrics=metrics)
+    return decentral.Task(model, contrastive, data, data, metrics=metrics)
 
 
 def with_processes(fsdp, changes=None):
@@ -155,32 +136,3 @@ def trials_in_own_group(rank):
 @pytest.mark.slow
 def test_the_drivers_own_group_is_left_alone():
     assert all(run_on_ranks(2, trials_in_own_group))
-
-
-def trials(rank, fsdp, stores):
-    """Return the errors of the trial on a worker with GPUs, and of the one that any worker runs."""
-    experiment = build(with_processes(fsdp, {"task.stores": stores}), check=False)
-    place = SimpleNamespace(processes=2)
-    first = try_on_worker(SimpleNamespace(state=Loaded(experiment, []), place=place, device="cpu"))
-    plan = plan_evaluation(build(load(CONFIG)))
-    with pytest.raises(UserError) as second:
-        try_batch(experiment, plan, build_model(experiment, experiment.task.model, "cpu", 2))
-    assert dist.get_world_size() == 2
-    return str(first), str(second.value)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fsdp", "stores", "reason"),
-    [
-        (False, "group", "all_gather uses a group of 2 processes"),
-        (False, "size", "all_gather fails"),
-        (True, "group", "all_gather uses a group of 2 processes"),
-    ],
-)
-def test_a_loss_that_stores_the_group_or_its_size_is_refused(fsdp, stores, reason):
-    pytest.importorskip("torchmetrics")
-    for errors in run_on_ranks(2, trials, fsdp, stores):
-        for error in errors:
-            assert reason in error
-            assert "do not store a group or its size" in error
