@@ -73,10 +73,6 @@ def test_a_test_set_with_other_labels_is_refused_unless_they_are_converted():
 
     with pytest.raises(UserError, match="'b' has the label 1 in `train`, and 0 in `test`"):
         run_with(classes=[*"bcd"])
-    for others in {"label2id": {"b": 0, "a": 1}}, {"counts": {"a": 4, "b": 4}}:
-        with pytest.raises(UserError, match="must number their classes alike"):
-            run_with(classes=[*"ba"], **others)
-    run_with(classes=[*"ba"], label2id={"a": 0, "b": 1, "c": 2})
     run_with(classes=[*"abc"])
     run_with(classes=[*"xyz"])
     run_with(classes=[*"bcd"], target_transform=lambda label: label + 1)

@@ -402,27 +402,6 @@ def test_collators_that_do_not_augment_or_are_confirmed_serve_the_test_set():
     run(classifier(mixup, DataLoader(DATA, 8, collate_fn=mixup)))
 
 
-def paired(samples, partners, noise=0.0):
-    x = default_collate(samples)[0]
-    others = partners(len(x))
-    pairs = torch.stack([x, x[others] + noise * torch.randn(x.shape)], 1)
-    return pairs, x[:, 0] - x[others, 0]
-
-
-@pytest.mark.parametrize(
-    "partners", [lambda size: torch.arange(size).roll(1), lambda size: torch.randint(size, (size,))]
-)
-def test_a_collator_may_pair_unchanged_samples(partners):
-    def ranker(**keys):
-        model = nn.Sequential(nn.Flatten(), nn.Linear(6, 1), nn.Flatten(0))
-        collate = partial(paired, partners=partners, **keys)
-        return Task(model, nn.functional.mse_loss, DATA, DATA, collate=collate)
-
-    run(ranker(), **{"task.batch_size": 4})
-    with pytest.raises(UserError, match="mixes or augments"):
-        run(ranker(noise=0.1), **{"task.batch_size": 4})
-
-
 def test_a_loss_gets_a_column_that_cannot_be_stacked():
     def loss(model, batch):
         lengths = torch.tensor([len(each["wave"]) for each in batch.get("audio", ())])
@@ -474,24 +453,6 @@ def test_a_resume_with_other_workers_refuses_only_data_that_have_changed(tmp_pat
     finally:
         SCALE[0] = 1.0
     assert "warnings" not in decentral.resume(tmp_path, steps=4, workers=3).summary
-
-
-def test_a_table_that_is_drawn_at_the_first_read_follows_the_users_seed():
-    generator, table = np.random.default_rng(0), []
-
-    class Shuffled(torch.utils.data.Dataset):
-        def __len__(self):
-            return 16
-
-        def __getitem__(self, index):
-            if not table:
-                table.extend(generator.permutation(16))
-            return torch.tensor([float(table[index])]), torch.zeros(1)
-
-    task = decentral.Task(torch.nn.Linear(1, 1), torch.nn.MSELoss(), Shuffled())
-    config = {"workers": 2, "steps": 2, "algorithm": "parallel_sgd"}
-    decentral.run(config | {"optimizer": {"name": "sgd", "lr": 1e-3}}, task=task)
-    assert table == [*np.random.default_rng(0).permutation(16)]
 
 
 def test_reading_leaves_a_global_generator_as_it_was():

@@ -72,7 +72,6 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
         seed_generators(seed)
         tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
         tensors = [t for t in tensors if t.is_floating_point() and t.shape[:1] == indices.shape]
-        tensors = _without_pairs(tensors, samples)
         return [t for t in tensors if not (t.eq(0) | t.eq(1)).all()]  # a mask defines the task
 
     def pooled(tensors: list[Tensor]) -> Tensor:
@@ -96,23 +95,6 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
             if differ(pooled(first), pooled(reordered)):
                 return True
     return False
-
-
-def _without_pairs(tensors: list[Tensor], samples: list[Any]) -> list[Tensor]:
-    """Drop the `tensors` that give each of the unchanged `samples` a partner, and their targets."""
-    inputs = [max(tensors_in(sample), key=Tensor.numel, default=None) for sample in samples]
-    originals = {digest(each) for each in inputs if each is not None}
-    size = 0 if inputs[0] is None else inputs[0].numel()
-    members, others = [], []
-    for tensor in tensors:
-        has_rows = size > 0 and tensor[0].numel() in (size, 2 * size, 3 * size)  # up to triplets
-        rows = [*map(digest, tensor.reshape(-1, size))] if has_rows else []
-        if rows and originals.issuperset(rows):
-            members += rows
-        elif tensor[0].numel() > 1:
-            others.append(tensor)
-    has_pairs = len(members) >= 2 * len(samples) and {*members} == originals
-    return others if has_pairs else tensors
 
 
 def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> bool:

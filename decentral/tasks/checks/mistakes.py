@@ -45,13 +45,4 @@ def _listed_labels(data: Any) -> dict[str, int]:
         return {**labels}
     names = getattr(data, "classes", None)
     names = names if isinstance(names, list | tuple) else ()
-    listed: dict[str, int] = {
-        name: label for label, name in enumerate(names) if isinstance(name, str)
-    }
-    for labels in getattr(data, "__dict__", {}).values() if listed else ():
-        # Beside a dict that numbers the classes, such as `label2id`, the list only names them.
-        has_names = isinstance(labels, dict) and listed.keys() <= labels.keys()
-        is_numeric = has_names and all(type(label) is int for label in labels.values())
-        if is_numeric and sorted(labels.values()) == [*range(len(labels))]:
-            return {name: labels[name] for name in listed}
-    return listed
+    return {name: label for label, name in enumerate(names) if isinstance(name, str)}

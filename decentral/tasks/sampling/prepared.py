@@ -4,7 +4,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -12,7 +12,6 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from decentral.errors import UserError, set_existing
-from decentral.inspection.snapshot import restoring
 from decentral.tasks.batches.collation import Collated
 from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.tasks.data import samples_at
@@ -34,7 +33,6 @@ class Prepared(Subset[Any]):
         super().__init__(dataset, range(len(dataset)))
         self._worker_init = worker_init
         self._process: int | None = None  # in which `worker_init` was called
-        self._first_reader: int | None = None  # the process that has read a sample without a seed
         self._begun: tuple[int, int] | None = None  # the epoch, and the seed of its run
         self._generators: list[Any] = []
 
@@ -44,6 +42,7 @@ class Prepared(Subset[Any]):
         return getattr(self.dataset, name)
 
     def __getstate__(self) -> dict[str, Any]:
+        # Stored runs identify a Task by a hash that includes `_first_reader`.
         return vars(self) | {"_process": None, "_first_reader": None}
 
     def __getitem__(self, index: Any) -> Any:
@@ -78,16 +77,6 @@ class Prepared(Subset[Any]):
             with forked_generators(), _keeping_process_settings():
                 self._worker_init(0)
         self._generators = generators_of(self.dataset)
-        if self._generators and self._first_reader != os.getpid():
-            # A data set may draw a table, such as its split, when it is first read. That draw
-            # must follow from the user's own seed, and be the same in all processes.
-            self._first_reader = os.getpid()
-            with (
-                forked_generators(),
-                restoring(generators=self._generators),
-                suppress(Exception),  # training reports a bad sample
-            ):
-                samples_at(self.dataset, [0])
         self._process = os.getpid()
 
     @contextmanager
