@@ -73,16 +73,12 @@ def call_named(
         except Exception as error:
             raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
 
-    return retry_with_integers(attempt, converted_integers(function, options), key)
-
-
-def converted_integers(function: Callable[..., Any], options: Mapping[str, Any]) -> dict[str, int]:
-    """Return the integers among `options` that a user's `function` gets as floats."""
     defaults = untyped_parameters(function)
-    return {name: n for name, n in options.items() if becomes_float(n, defaults.get(name))}
+    integers = {name: n for name, n in options.items() if becomes_float(n, defaults.get(name))}
+    return _retry_with_integers(attempt, integers, key)
 
 
-def retry_with_integers[T](
+def _retry_with_integers[T](
     attempt: Callable[[Mapping[str, int]], T], integers: Mapping[str, int], key: str
 ) -> T:
     """Return `attempt({})`, or `attempt(integers)` if that raises UserError.
@@ -92,7 +88,7 @@ def retry_with_integers[T](
 
     Args:
         attempt: calls a user's function, with the given values in place of its converted options.
-        integers: the `converted_integers` of that function. Without any, there is no retry.
+        integers: the options that the function gets as floats. Without any, there is no retry.
         key: the config key of the section with the options, for error messages.
 
     Raises:

@@ -131,23 +131,6 @@ def test_a_function_that_fails_with_a_float_gets_the_integer(engine, request, tm
     torch.testing.assert_close(got.model.state_dict(), expected.model.state_dict())
 
 
-@pytest.mark.slow
-def test_a_schedule_that_fails_with_a_float_gets_the_integer():
-    def schedule(optimizer, hold=0.5):
-        scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, 0.5, 3)  # halves the rate
-        range(hold)  # pyright: ignore
-        return scheduler
-
-    def annotated(optimizer, hold: int):
-        return schedule(optimizer, hold)  # pyright: ignore
-
-    got, expected = (
-        decentral.run(small_config(), lr_schedule={"name": function, "hold": 3}).metrics.lr
-        for function in (schedule, annotated)
-    )
-    assert got.equals(expected)
-
-
 CALLS = []
 
 

@@ -14,7 +14,6 @@ from torch.optim import lr_scheduler
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH, Probability, Share
-from decentral.config.user_code import converted_integers
 from decentral.errors import UserError
 from decentral.training.optim.optimizers import MakeOptimizer
 from decentral.training.optim.own_schedule import (
@@ -22,7 +21,6 @@ from decentral.training.optim.own_schedule import (
     OwnWarmUp,
     own_function,
     replay,
-    start_own_schedule,
     without_own_warmup,
 )
 from decentral.training.optim.plateau import PLATEAU, Plateau
@@ -455,7 +453,6 @@ def lr_schedule(
         own.setdefault("max_lr", [*lrs])
     given = next(iter(signature(kind).parameters)), "steps"
     bound = bind(kind, own, "lr_schedule", given, name, COMMON, LR_SCHEDULES)
-    integers = converted_integers(kind, own) if is_own else {}
     if length <= 0:
         raise UserError(
             f"must be below {'epochs' if in_epochs else 'steps'}, which is {warmup + length}: the"
@@ -474,7 +471,7 @@ def lr_schedule(
             rates = [group["lr"] for group in optimizer.param_groups]
             of_groups["max_lr"] = [_peak(peaks, lr) for lr in rates] if has_peaks else rates
         create = partial(kind, optimizer, **bound | of_groups)
-        schedule: Any = start_own_schedule(create, optimizer, lrs, integers) if is_own else create()
+        schedule: Any = OwnSchedule(create, optimizer, lrs) if is_own else create()
         if original is not None:
             schedule = Stretched(schedule, original, length)
         else:

@@ -3,14 +3,13 @@
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decentral.config.objects import ObjectName
-from decentral.config.user_code import error_with_line, import_function, retry_with_integers
+from decentral.config.user_code import error_with_line, import_function
 from decentral.errors import UserError
 from decentral.training.local_optimizer import SCHEDULED
 from decentral.utils.signatures import signature
@@ -103,25 +102,6 @@ class OwnSchedule:
             group.update(initial)
         self._start()
         replay(self.step, state_dict["last_epoch"])
-
-
-def start_own_schedule(
-    create: Callable[..., Any],
-    optimizer: Optimizer,
-    lrs: Sequence[float],
-    integers: Mapping[str, int],
-) -> OwnSchedule:
-    """Return an `OwnSchedule`. If `create` fails with floats, pass it the options `integers`."""
-    initial = [dict(group) for group in optimizer.param_groups]
-
-    def attempt(options: Mapping[str, int]) -> OwnSchedule:
-        if options:  # the failed attempt may have created a scheduler, which changes the groups
-            for group, entries in zip(optimizer.param_groups, initial, strict=True):
-                group.clear()
-                group.update(entries)
-        return OwnSchedule(partial(create, **options), optimizer, lrs)
-
-    return retry_with_integers(attempt, integers, "lr_schedule")
 
 
 class OwnWarmUp:
