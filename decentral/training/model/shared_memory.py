@@ -48,30 +48,17 @@ def _moved_by_pass(task: Task, module: nn.Module, shard: Tensor, config: Config)
 
 
 def _overlapping(parameters: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:
-    """Yield the pairs of dense parameters that have a byte in common."""
+    """Yield the pairs of dense parameters of which one begins within the other.
+
+    Only the first byte counts of a parameter that is not contiguous, such as a block of columns.
+    """
     spans = sorted(
-        (p.data_ptr(), p.data_ptr() + _span(p), name)
+        (p.data_ptr(), p.data_ptr() + (p.nbytes if p.is_contiguous() else 1), name)
         for name, p in parameters.items()
         if type(p) is nn.Parameter and p.layout is torch.strided and p.numel() and not p.is_meta
     )
-    for index, (start, stop, name) in enumerate(spans):
-        for other_start, other_stop, other in spans[index + 1 :]:
-            if other_start >= stop:
+    for index, (_, stop, name) in enumerate(spans):
+        for start, _, other in spans[index + 1 :]:
+            if start >= stop:
                 break
-            # The ranges of column blocks overlap, although their elements do not.
-            is_used = torch.zeros(max(stop, other_stop) - start, dtype=torch.bool, device="cpu")
-            _bytes_of(parameters[name], is_used, 0).fill_(True)
-            if _bytes_of(parameters[other], is_used, other_start - start).any():
-                yield name, other
-
-
-def _span(tensor: Tensor) -> int:
-    """Return the number of bytes from the start of the first element to the end of the last."""
-    last = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True))
-    return (last + 1) * tensor.itemsize
-
-
-def _bytes_of(tensor: Tensor, flags: Tensor, offset: int) -> Tensor:
-    """Return the view of `flags`, one per byte, that `tensor` covers if it begins at `offset`."""
-    strides = [step * tensor.itemsize for step in tensor.stride()]
-    return flags.as_strided([*tensor.shape, tensor.itemsize], [*strides, 1], offset)
+            yield name, other

@@ -36,11 +36,7 @@ def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> lis
     parts = {id(part): part for part in walk(roots, copied)}
     samples = [*filter(_is_large, parts.values())]
     memories = {_memory(part) for part in walk(data if samples else ()) if _is_large(part)}
-
-    def holds_model(each: Any) -> bool:  # then it may also be the owner of the loss
-        return any(isinstance(part, nn.Module) and id(part) in copied for part in walk([each]))
-
-    held = [each for each in data if id(each) in parts and not holds_model(each)]
+    held = [each for each in data if id(each) in parts]
     return held + [part for part in samples if _memory(part) in memories]
 
 

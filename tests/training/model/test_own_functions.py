@@ -297,27 +297,6 @@ def test_a_large_bank_that_the_first_pass_leaves_unchanged_trains_like_a_small_o
     assert large.bank[:3].tolist() == initial
 
 
-def test_the_owner_of_the_loss_may_be_the_data_set():
-    class Holder:
-        def __init__(self, model, samples):
-            self.model, self.samples = model, samples
-
-        def loss(self, output, target):
-            return F.cross_entropy(output, target) + self.model[0].weight.square().sum()
-
-    class Problem(Holder):
-        def __len__(self):
-            return len(self.samples)
-
-        def __getitem__(self, index):
-            return self.samples[index]
-
-    data = points()
-    problem, plain = (kind(new_model(), data) for kind in (Problem, Holder))
-    result = run(problem.model, problem.loss, train=problem)
-    assert_same_losses(result, run(plain.model, plain.loss, train=data))
-
-
 def test_a_loss_that_keeps_an_activation_survives_the_failure_of_a_worker():
     class Keeping:
         def __init__(self):

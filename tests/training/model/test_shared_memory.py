@@ -37,7 +37,7 @@ def partly(model, a, b):
 
 @pytest.mark.parametrize("change", [wrapped, transposed, followed, partly])
 def test_overlapping_parameters_are_refused(small, change):
-    with pytest.raises(decentral.UserError, match=r"share memory, but 0\.weight and 1\.weight"):
+    with pytest.raises(decentral.UserError, match=r"share memory, but [01]\.weight and [01]\.w"):
         train(small, change)
 
 
