@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.tasks.batches.nests import map_leaves
 
 
 def named_metrics(metrics: Any) -> dict[str, Any]:
@@ -35,11 +34,6 @@ def check_distinct(names: list[str]) -> None:
     """Raise UserError if two metrics would have the same column."""
     if repeated := [name for name in names if names.count(name) > 1]:
         raise UserError(f"two metrics have the name {repeated[0]}; rename one")
-
-
-def own_copy(arguments: Any) -> Any:
-    """Copy the tensors in a metric's `arguments`, because the metric may change them in place."""
-    return map_leaves(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, arguments)
 
 
 def entries_of(name: str, result: Any) -> dict[str, Any]:

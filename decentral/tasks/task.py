@@ -26,7 +26,7 @@ from decentral.tasks.batches.collation import (
     size_of,
     target_of,
 )
-from decentral.tasks.batches.nests import is_flat, map_leaves
+from decentral.tasks.batches.nests import cloned, is_flat, map_leaves
 from decentral.tasks.compiled import original
 from decentral.tasks.data import (
     Data,
@@ -40,7 +40,7 @@ from decentral.tasks.data import (
 )
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Collates, Loader, plain_collate, take_apart
-from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, own_copy, trained_loss
+from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
 from decentral.tasks.own_shards import is_per_worker, joined
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
@@ -432,7 +432,7 @@ class Task:
                 if name == "loss" or name in overrides:
                     call = partial(_apply, metric, output, target)
                 else:
-                    call = partial(_apply, metric, *own_copy((output, target)))
+                    call = partial(_apply, metric, *cloned((output, target)))
             try:
                 values.append(call())
             except Exception as error:
@@ -458,7 +458,7 @@ class Task:
         self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
     ) -> Tensor:
         """Call a function of (model, batch). A metric gets a copy of the batch."""
-        given = self.unpacked(batch) if name == "loss" else own_copy(self.unpacked(batch))
+        given = self.unpacked(batch) if name == "loss" else cloned(self.unpacked(batch))
         return metric(model, for_loss(given, self._signature))
 
     def unpacked(self, batch: Sequence[Any]) -> Any:

@@ -21,8 +21,7 @@ from decentral.engines.evaluation.scoring import (
     EvaluationPlan,
 )
 from decentral.tasks import fetch
-from decentral.tasks.batches.nests import tensors_in
-from decentral.tasks.metrics import own_copy
+from decentral.tasks.batches.nests import cloned, tensors_in
 from decentral.tasks.weights import Alignment
 from decentral.utils.generators import seed_generators
 
@@ -123,7 +122,7 @@ class MeanTrial:
                 seed_generators(0)
                 loss_weight = self._weighted("loss", samples)["loss"][1]
                 seed_generators(0)
-                output, target = own_copy(self._trial.pair_of(samples))
+                output, target = cloned(self._trial.pair_of(samples))
                 counts = None
                 if alignment is not None:
                     aligned = target[..., alignment.shift :]

@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from decentral.tasks import Task
-from decentral.tasks.batches.nests import map_leaves
+from decentral.tasks.batches.nests import cloned, map_leaves
 from decentral.tasks.data import is_integer
-from decentral.tasks.metrics import entries_of, own_copy
+from decentral.tasks.metrics import entries_of
 from decentral.tasks.target_counts import TargetCounts
 
 # Whether batches are weighted as for the loss, and the exponent of the power mean. A masked
@@ -79,7 +79,7 @@ def means_of(
         def part(leaf: Any) -> Any:  # only a list with an entry per sample is a leaf of a pytree
             return leaf[rows] if isinstance(leaf, list) else map_leaves(select, leaf)
 
-        batch = own_copy(tree_map(part, (output, target)))
+        batch = cloned(tree_map(part, (output, target)))
         with TargetCounts(evaluates=True) as means:
             entries = entries_of(name, task.score(name, *batch))
         counts = {key: means.count_of(value) for key, value in entries.items()}

@@ -39,9 +39,9 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.tasks import Data, fetch
 from decentral.tasks.batches.collation import require_target, size_of, target_of
-from decentral.tasks.batches.nests import map_leaves, moved, tensors_in
+from decentral.tasks.batches.nests import cloned, map_leaves, moved, tensors_in
 from decentral.tasks.data import is_integer
-from decentral.tasks.metrics import entries_of, is_scalar, numbers_of, own_copy
+from decentral.tasks.metrics import entries_of, is_scalar, numbers_of
 from decentral.tasks.own_test import random_parts
 from decentral.tasks.target_counts import TargetCounts, loss_factors
 from decentral.tasks.task import (
@@ -361,7 +361,7 @@ class MetricTrial:
         results = []
         for model in self._module, None:
             with suppress(Exception), torch.no_grad(), trials.as_if_trained(self._module):
-                result = task.score(name, own_copy(output), own_copy(target), model)
+                result = task.score(name, cloned(output), cloned(target), model)
                 results.append(numbers_of(name, result))
         return len(results) == 1 or (len(results) == 2 and not are_close(*results, equal_nan=True))
 
@@ -421,7 +421,7 @@ class MetricTrial:
     def _try_function(self, name: str, output: Any, target: Any) -> None:
         """Compute the metric function `name`, and note whether it requires the CPU."""
         try:
-            value = self._task.score(name, *own_copy((output, target)))
+            value = self._task.score(name, *cloned((output, target)))
         except Exception:
             if self._device == "cpu":
                 raise

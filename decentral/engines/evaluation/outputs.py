@@ -16,9 +16,9 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_map, t
 from decentral.engines.evaluation.means import PLAIN, means_of, varied
 from decentral.errors import UserError
 from decentral.tasks import Task
-from decentral.tasks.batches.nests import map_leaves, tensors_in
+from decentral.tasks.batches.nests import cloned, map_leaves, tensors_in
 from decentral.tasks.data import is_integer
-from decentral.tasks.metrics import numbers_of, own_copy
+from decentral.tasks.metrics import numbers_of
 from decentral.utils.messages import warn_once
 
 MAX_BYTES = 2**30  # the outputs and targets of a set are gathered up to this size
@@ -184,7 +184,7 @@ def metric_of_all(
 
 def numbers_on(task: Task, name: str, batch: tuple[Any, Any]) -> dict[str, float]:
     """Compute the entries of the metric `name` on a copy of an output and its target."""
-    return numbers_of(name, task.score(name, *own_copy(batch)))
+    return numbers_of(name, task.score(name, *cloned(batch)))
 
 
 def as_one_batch(
@@ -263,7 +263,7 @@ def _concatenate(parts: Sequence[Any], weights: Tensor, value: float, may_free: 
         return None
     if isinstance(parts[0], _Entries):
         entries = _Entries(entry for part in parts for entry in part)
-        return entries if may_free else own_copy(entries)
+        return entries if may_free else cloned(entries)
     if not any(part.ndim for part in parts):
         return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
     parts = [part if part.ndim else part.view(1) for part in parts]

@@ -32,10 +32,10 @@ from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.trial import EvaluationPlan
 from decentral.inspection.snapshot import restoring
 from decentral.tasks import Data, Task, fetch
-from decentral.tasks.batches.nests import tensors_in
+from decentral.tasks.batches.nests import cloned, tensors_in
 from decentral.tasks.data import is_collated
 from decentral.tasks.loaders import batch_sizes
-from decentral.tasks.metrics import numbers_of, own_copy
+from decentral.tasks.metrics import numbers_of
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel, is_misaligned_pair
@@ -355,7 +355,7 @@ def gets_aligned(metric: Any) -> bool:
 
 def update(metric: Any, output: Any, target: Any, alignment: Alignment | None) -> None:
     """Add a batch to a metric object. Only a module can be moved, so all others stay on the CPU."""
-    batch = own_copy((scores_of(output), target))
+    batch = cloned((scores_of(output), target))
     if alignment is not None and gets_aligned(metric):
         batch = alignment.of(*batch)
     needs_copy = any(tensor.is_cuda for tensor in tensors_in(batch))

@@ -1,7 +1,6 @@
 """Checks that `wrap` runs during training, for mistakes that would silently give wrong results."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -219,8 +218,7 @@ class LoadedWeights:
         self._is_expected = False
         module = model.module
         while isinstance(module, nn.Module):  # also inside DDP and torch.compile
-            with suppress(RuntimeError):  # a scripted module takes no hooks
-                module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
+            module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
             children = dict(module.named_children())
             module = children.get("module", children.get("_orig_mod"))
 
