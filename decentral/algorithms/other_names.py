@@ -26,8 +26,8 @@ OTHER_NAMES = (
     OtherName(
         ("fedavg",),
         _FEDAVG,
-        "The period counts steps, not epochs. Workers keep their optimizer's state between rounds,"
-        " unlike in many implementations.",
+        "The period counts steps, or is `epoch`. Workers keep their optimizer's state between"
+        " rounds, unlike in many implementations.",
     ),
     OtherName(("fedavgm",), (*_FEDAVG, "algorithm.outer={name: sgd, lr: 1.0, momentum: 0.9}")),
     OtherName(

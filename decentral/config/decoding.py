@@ -56,17 +56,20 @@ def as_text(file: IO[bytes], name: str) -> IO[str]:
     encoding = str(found.original_encoding)
     if not definite and not encoding.startswith("utf"):
         if _is_mostly_utf8(sample):
-            raise ValueError("it is UTF-8, but has a damaged or cut character; repair or remove it")
+            raise ValueError(
+                "it is mostly UTF-8, but has a damaged or cut character; repair that, and save the"
+                " file as UTF-8"
+            )
         warn_once(f"{name} is read as {encoding}; if it has another encoding, save it as UTF-8")
     file.seek(len(sample) - len(found.markup))
     return io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
 
 
 def _is_mostly_utf8(sample: bytes) -> bool:
-    """Return whether at least half of the characters beyond ASCII are valid UTF-8."""
+    """Return whether more than half of the characters beyond ASCII are valid UTF-8."""
     text = sample.decode("utf-8", "replace")
     beyond_ascii = len(text) - len(text.encode("ascii", "ignore"))
-    return sample.startswith(codecs.BOM_UTF8) or 2 * text.count("\ufffd") <= beyond_ascii
+    return sample.startswith(codecs.BOM_UTF8) or 2 * text.count("\ufffd") < beyond_ascii
 
 
 def _sample(file: IO[bytes]) -> bytes:

@@ -21,7 +21,7 @@ from decentral.tasks.checks.fingerprint import data_fingerprint, differing
 from decentral.tasks.checks.mistakes import check_class_labels
 from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.partition import hold_out, hold_out_of_each
-from decentral.tasks.sampling.prepared import begin_epoch, sets_with_epochs
+from decentral.tasks.sampling.prepared import begin_epoch, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Task, order_of, with_order
@@ -161,6 +161,18 @@ def split_data(
         if task.shards is not None:
             raise UserError(f"{chosen.name} has a stream, which takes no shards", "task.name")
         return [torch.empty(0, dtype=torch.int64)] * workers, None
+    samples = unwrapped(task.train)
+    if (
+        isinstance(samples, list)
+        and len(samples) == workers
+        and min(workers, chosen.batch_size) > 1
+    ):
+        raise UserError(
+            f"`train` is a list of {workers} samples, so each batch would repeat one. If each entry"
+            " has the data of a worker, wrap it in a TensorDataset. Otherwise, set"
+            " task.batch_size=1",
+            "task.name",
+        )
     if (order := order_of(task)) is not None:
         return _shards_of_order(task, order, chosen, workers), None
     if task.shards is not None:
@@ -175,8 +187,8 @@ def split_data(
             )
         if fraction is None:
             return list(task.shards), None
-        samples = torch.cat([*task.shards])
-        if len(samples.unique()) < len(samples):
+        rows = torch.cat([*task.shards])
+        if len(rows.unique()) < len(rows):
             raise UserError(
                 f"requires shards without common samples, but those of {chosen.name} overlap, so"
                 " workers would train on held-out samples; remove it",

@@ -12,7 +12,7 @@ from decentral.tasks.loaders import Loader, plain_pass
 
 def is_per_worker(train: Any) -> bool:
     """Return whether `train` is a list of data sets or DataLoaders, and not of samples."""
-    first = train[0] if isinstance(train, list) and train else None
+    first = train[0] if isinstance(train, list | tuple) and train else None
     # A data set of Hugging Face is no torch Dataset, but implements its protocol for batches.
     return isinstance(first, Dataset | DataLoader) or hasattr(type(first), "__getitems__")
 
@@ -35,7 +35,7 @@ def joined(entries: list[Any]) -> tuple[Any, list[Tensor]]:
         if different := [other for other in others if other != settings[name]]:
             raise UserError(
                 f"the loaders in `train` must have one {name}; got {settings[name]!r:.60} and"
-                f" {different[0]!r:.60}. Pass the same one to all"
+                f" {different[0]!r:.60}. Create one, and pass it to all"
             )
     readers = max(loader.num_workers for loader in loaders)
     return DataLoader(data, shuffle=True, num_workers=readers, **settings), shards

@@ -146,7 +146,7 @@ class Task:
         train: the training data: a DataLoader, with its sampler, `collate_fn` and `batch_size`; a
             map-style Dataset of tuples or dicts, such as a `datasets.Dataset`; a tuple of tensors
             or arrays whose first axis indexes the samples; a `Stream` for data that do not fit
-            into memory; or a list with one data set or DataLoader for each worker to shuffle.
+            into memory; or a list with one Dataset or DataLoader for each worker to shuffle.
             The target is the last element of a tuple, or the entry `labels`, `label`,
             `targets`, `target` or `y` of a dict. A dict's other numeric entries are keyword
             arguments of the model. Floats are cast to the run's dtype.
@@ -158,7 +158,7 @@ class Task:
             loss takes an output and the targets are integers, the default is top-1 accuracy, which
             skips negative targets and targets that the loss's cross entropy ignores. It comes
             with a warning unless the loss treats the output as class scores. A model with one
-            output and torch's binary cross entropy gets an accuracy too.
+            output gets an accuracy too, if `loss` itself is torch's binary cross entropy.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
@@ -262,6 +262,11 @@ class Task:
             if self.shards is not None:
                 raise UserError("`train` lists the data of each worker already; remove `shards`")
             self.train, self.shards = joined(cast(list[Any], self.train))
+        if any(map(is_per_worker, self.held_out.values())):
+            raise UserError(
+                "only `train` may list the data of each worker; join held-out sets with a"
+                " ConcatDataset, and name each worker's test samples in `test_shards`"
+            )
         loaders = self._unpack_loaders()
         self.train = as_dataset(self.train, "train")
         loader = loaders.get("train")

@@ -25,7 +25,13 @@ def test_damaged_utf8_is_refused(name):
 
 @pytest.mark.parametrize(
     ("text", "encoding", "warnings"),
-    [(TEXT, "cp1252", 1), ("plain", "ascii", 0), (TEXT, "utf-8", 0), (TEXT, "utf-16", 0)],
+    [
+        (TEXT, "cp1252", 1),
+        ("„Spaß“", "cp1252", 1),
+        ("plain", "ascii", 0),
+        (TEXT, "utf-8", 0),
+        (TEXT, "utf-16", 0),
+    ],
 )
 def test_an_encoding_that_is_no_utf_is_named(text, encoding, warnings):
     said = []

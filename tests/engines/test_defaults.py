@@ -184,6 +184,30 @@ def test_a_sweep_of_0_15_and_its_winner_keep_the_momentum_and_the_default_for_no
         assert (each.config.algorithm.options["momentum"], each.config.task.options) == (0.9, {})
 
 
+class WithHead(nn.Sequential):
+    def forward(self, output, target):
+        return (self[0](output) - target).square().mean()
+
+
+def with_layer_in_loss(workers, seed):
+    x = torch.randn(16, 2)
+    return decentral.Task(nn.Linear(2, 2), WithHead(nn.Linear(2, 2)), (x, x))
+
+
+def test_a_sweep_of_0_15_keeps_training_the_layers_of_its_loss(tmp_path, monkeypatch):
+    task = {"name": f"{__name__}:with_layer_in_loss", "batch_size": 2}
+    sweep = RUN | {"task": task, "compare": {"seeds": [0]}}
+    with monkeypatch.context() as patch:
+        patch.setattr("decentral.engines.experiment.check_loss_layers", lambda *arguments: None)
+        decentral.compare(sweep, out=tmp_path)
+    (first,) = (tmp_path / "points").iterdir()
+    set_version(first, "0.15.0")
+    extended = decentral.compare(sweep, out=tmp_path, resume=True, **{"compare.seeds": 2})
+    assert extended.failed.empty
+    assert [len(each.runs) for each in groups.group(read_all([tmp_path]))] == [2]
+    assert decentral.run(first / "config.yaml").loss_module is not None
+
+
 def test_linear_without_arguments_is_refused_but_a_stored_run_resumes(tmp_path, monkeypatch):
     config = RUN | {"lr_schedule": {"name": "linear", "warmup": 2}}
     with pytest.raises(UserError, match="use linear_to_zero"):

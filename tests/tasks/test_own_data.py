@@ -54,7 +54,7 @@ PARTS = [Scaled(rows, factor) for factor, rows in enumerate(SHARDS, 1)]
 
 def test_a_set_or_loader_for_each_worker_equals_one_set_with_shards():
     expected = weights(ConcatDataset(PARTS), 4, SHARDS)
-    assert weights(PARTS, 4) == expected
+    assert weights(PARTS, 4) == weights(tuple(PARTS), 4) == expected
     assert weights([DataLoader(part, 4, shuffle=True) for part in PARTS]) == expected
     assert weights([DataLoader(part, 4) for part in PARTS]) == expected
     whole = ConcatDataset(PARTS)
@@ -77,6 +77,13 @@ def test_a_set_or_loader_for_each_worker_equals_one_set_with_shards():
 def test_loaders_that_do_not_fit_together_are_refused(last, message):
     with pytest.raises(UserError, match=message):
         weights([DataLoader(part, 4) for part in PARTS[:2]] + last)
+
+
+def test_lists_that_are_no_data_sets_of_workers_are_refused():
+    with pytest.raises(UserError, match="wrap it in a TensorDataset"):
+        weights([(X[rows], Y[rows]) for rows in SHARDS])
+    with pytest.raises(UserError, match="only `train` may list"):
+        task(PARTS, test=PARTS)
 
 
 def test_arrays_train_like_tensors():

@@ -234,6 +234,8 @@ def _shared_keys(run: Run) -> dict[str, Any]:
     else:
         keys = flat(run.planned, (*IGNORED, "steps"))
         keys[f"budget.{run.budget.unit}"] = run.budget.amount
+    if run.config.optimizer.train_loss_module:  # as for runs that omit it
+        del keys["optimizer.train_loss_module"]
     if run.point.length is None:
         return keys
     return {

@@ -236,7 +236,7 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
     with sent_to(outer.say, outer.warn) as verified:
         versions = task_versions.verify(sweep.points, kept_runs, directory)
     _check_one_machine(first_round, unfinished)
-    tasks = _check(unfinished, sweep.compare.pick)
+    tasks = _check(unfinished, sweep.compare.pick, runs_of_sweep(directory))
     if may_repeat and _has_changed_files(unfinished):  # a task may download into its data folder
         return None
     with locked(directory), sent_to(outer.say, outer.warn) as received:
@@ -317,6 +317,7 @@ def _run_unfinished(
     if not jobs:
         return
     jobs = [job._replace(resumes=_can_resume(job)) for job in jobs]
+    jobs = _with_first_defaults(jobs, sweep.directory)  # while their earlier runs are in place
     for job in jobs:
         require_secrets(job.point.config)  # of a finalist
         if not job.resumes:
@@ -332,7 +333,6 @@ def _run_unfinished(
         say(f"{resumed} interrupted runs continue from their checkpoints")
     done = len(sweep.points) - len(jobs)
     observer.begin(len(sweep.points), done)
-    jobs = _with_first_defaults(jobs, sweep.directory)
     try:
         with Interruptible(Watcher(), in_script=True) as signals, closing(_runner(sweep)) as runner:
             signals.begin(len(jobs), 0)
@@ -466,11 +466,11 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
     return known[point.reference]
 
 
-def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:
+def _check(points: Iterable[Point], chosen: PickConfig | None, runs: list[Path]) -> DriverTasks:
     """Validate the sweep's runs by building each config once, for a single seed.
 
     `chosen` is the `compare.pick` section. UserError is raised if a config is invalid, or if its
-    task cannot provide the metric `chosen.by`.
+    task cannot provide the metric `chosen.by`. `runs` are those that the sweep has begun.
 
     Returns:
         The description of each task, for the processes that build it again.
@@ -478,7 +478,7 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:
     tasks: DriverTasks = {}
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
-            experiment = prepare(point.config)
+            experiment = prepare(with_first_defaults(point.config, runs))
             if chosen is not None:
                 _check_pick_metric(experiment, chosen.by)
             if (key := task_key(point.config)) not in tasks:

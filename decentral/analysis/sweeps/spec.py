@@ -753,7 +753,7 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
     if compare.pick.by.startswith(VALIDATION) and not all(map(_has_validation, by_task.values())):
         raise UserError(
             "needs samples that are held out; set task.validation=0.1, or choose by the training"
-            " loss: compare.pick.by=train_loss_of_mean",
+            " loss: compare.pick.by=train_loss_of_mean. A number of `evaluate` is eval_NAME",
             "compare.pick.by",
         )
 

@@ -315,6 +315,8 @@ def with_first_defaults(config: Config, runs: Iterable[Path]) -> Config:
     if release is None or release >= (0, 16):
         return config
     changes = null_options(config) | (earlier_links(config) if release < (0, 15) else {})
+    if ":" in config.task.name and config.optimizer.train_loss_module is None:
+        changes["optimizer.train_loss_module"] = True
     config = with_earlier_defaults(config, release)
     return load(config, changes) if changes else config
 

@@ -22,7 +22,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
 from decentral.records.run_directory import EMA, OF_TRAINING, TRAIN_LOSS, Record
 from decentral.records.summary import has_diverged
-from decentral.utils.messages import warn
+from decentral.utils.messages import say_once, warn
 
 
 class Evaluator:
@@ -106,14 +106,16 @@ class Evaluator:
         self.worker_metrics = {"step": step, **per_worker} if per_worker else None
 
     def _own_columns(self, step: int, others: Collection[str]) -> dict[str, float]:
-        """Return the columns of the task's `evaluate`, which must differ from the `others`."""
+        """Return the columns of the task's `evaluate`, which may replace some `others`."""
         columns = {}
         try:
             for suffix in [""] if self._experiment.config.ema is None else ["", EMA]:
                 numbers = self._engine.call_evaluate(ema=bool(suffix))
                 columns |= {f"eval_{name}{suffix}": value for name, value in numbers.items()}
             if taken := columns.keys() & others:
-                raise RunError(f"the test set has the column {min(taken)} too; use another name")
+                say_once(
+                    f"the task's `evaluate` replaces the test set's {', '.join(sorted(taken))}"
+                )
             if (best := criterion_of(self._experiment)) and best.metric not in {*others, *columns}:
                 raise RunError(f"{KEY} needs the column {best.metric}; got {', '.join(columns)}")
         except WorkerError:

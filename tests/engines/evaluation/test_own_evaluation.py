@@ -106,6 +106,12 @@ def test_an_error_in_the_last_evaluation_keeps_the_model_of_a_run_without_a_dire
     assert "ZeroDivisionError" in result.summary["warnings"][0]
 
 
+def test_a_number_of_evaluate_replaces_that_of_the_test_set(capsys):
+    result = decentral.run(config(task_with(lambda model: {"loss": 7}, test=TEST)))
+    assert result.summary["final"]["eval_loss"] == 7
+    assert capsys.readouterr().err.count("replaces the test set's eval_loss") == 1
+
+
 BEST = {"record.metric_for_best_model": "auc", "record.greater_is_better": True}
 
 
@@ -113,7 +119,6 @@ BEST = {"record.metric_for_best_model": "auc", "record.greater_is_better": True}
     ("evaluate", "keys", "message"),
     [
         (lambda model: 0.5, {}, "must return a dict of numbers; got 0.5"),
-        (lambda model: {"loss": 1}, {}, "the test set has the column eval_loss too"),
         (validate, BEST, "needs the column eval_auc; got eval_error"),
         (validate, {"record.metric_for_best_model": "score"}, "which direction is better"),
         (validate, {"engine": "ray", "ray.processes_per_worker": 2, "task.sampling": None}, "FSDP"),
