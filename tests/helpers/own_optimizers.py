@@ -98,6 +98,11 @@ class Shampoo(torch.optim.Optimizer):
         return u
 
 
+class SlightlyNoisy(OldStyle):
+    def direction(self, p, state):
+        return p.grad + 1e-4 * torch.randn_like(p)
+
+
 class Rescaling(OldStyle):
     def __init__(self, params, lr, scale=2.0):
         super().__init__(params, lr * scale)

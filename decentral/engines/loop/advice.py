@@ -16,7 +16,11 @@ from decentral.engines.experiment import Experiment
 from decentral.tasks.task import loaders_of, model_and_loss, order_of
 from decentral.training.ddp_recipe import unconverted_note
 from decentral.training.model.sync_batch_norm import trains_sync_batch_norm
-from decentral.training.optim.optimizers import adam_beta2, needs_whole_parameters
+from decentral.training.optim.optimizers import (
+    adam_beta2,
+    needs_whole_parameters,
+    optimizer_warnings,
+)
 from decentral.training.optim.parameter_groups import describe_split
 from decentral.training.optim.schedule_preview import preview
 from decentral.utils.messages import say, warn
@@ -43,7 +47,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
     config = experiment.config
     if experiment.task.description is not None:
         say(experiment.task.description)
-    for warning in experiment.task.warnings:
+    for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
         warn(warning)
     _about_loader(experiment)
     if experiment.was_compiled and not config.ray.compile:

@@ -20,6 +20,8 @@ class OptimizerProbe:
     A `rough` probe has small parameters and a wide tolerance. It can only rule an optimizer out,
     but stays fast if that builds a D x D preconditioner for a flat tensor, as Shampoo does.
 
+    `tolerance` overrides the permitted error, as a fraction of a parameter's change.
+
     Attributes:
         start: The initial parameters of two workers, [2, D].
         gradients: Their gradients, [STEPS, 2, D].
@@ -27,10 +29,14 @@ class OptimizerProbe:
     """
 
     def __init__(
-        self, create: Callable[..., Optimizer], options: Mapping[str, Any], rough: bool = False
+        self,
+        create: Callable[..., Optimizer],
+        options: Mapping[str, Any],
+        rough: bool = False,
+        tolerance: float | None = None,
     ):
         shapes = SMALL_SHAPES if rough else SHAPES
-        self._tolerance = 1e-3 if rough else 1e-5
+        self._tolerance = tolerance or (1e-3 if rough else 1e-5)
         self._sizes = sizes = [math.prod(shape) for shape in shapes]
         self._create, self._options = create, {**options, "lr": LR}
         generator = torch.Generator().manual_seed(0)

@@ -12,6 +12,7 @@ from pydantic import Field
 from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
+from decentral.config.schema import Config
 from decentral.config.types import EPOCH, Probability, Share
 from decentral.errors import UserError
 from decentral.training.optim.optimizers import MakeOptimizer
@@ -190,6 +191,37 @@ def timing_of(options: dict[str, Any], steps: int, steps_per_epoch: int | None) 
     total = math.ceil(steps / unit)
     warmup = warmup_length(options, total)
     return Timing(unit, warmup, total - warmup)
+
+
+def early_end(config: Config) -> int | None:
+    """Return the number of steps that a one-cycle schedule covers, if the run has more."""
+    if (schedule := config.lr_schedule) is None:
+        return None
+    return _early_end(schedule.name, schedule.options, config.steps, config.steps_per_epoch)
+
+
+def _early_end(
+    name: str, options: dict[str, Any], steps: int, steps_per_epoch: int | None
+) -> int | None:
+    total = options.get("total_steps")
+    if name != "one_cycle" or total == AUTO or "stretched_from" in options:
+        return None
+    total = total or int(options.get("epochs") or 0) * int(options.get("steps_per_epoch") or 0)
+    unit, warmup, _ = timing_of(options, steps, steps_per_epoch)
+    end = int((warmup + int(total) + 1) * unit) - 1  # torch fails one interval after the cycle
+    return end if total and end < steps else None
+
+
+class HeldOneCycle(lr_scheduler.OneCycleLR):
+    """Holds the last rate where torch would raise, for a run that was expected to stop earlier."""
+
+    def get_lr(self) -> Any:
+        step = self.last_epoch
+        self.last_epoch = step if step <= self.total_steps else self.total_steps - 1
+        try:
+            return super().get_lr()
+        finally:
+            self.last_epoch = step
 
 
 def stretch_options(
@@ -430,6 +462,8 @@ def lr_schedule(
     if "steps" in signature(kind).parameters:
         bound["steps"] = original or length
     peaks = _peaks(bound["max_lr"], lrs) if name == "one_cycle" and lrs else None
+    if (_early_end(name, options, steps, steps_per_epoch) or 0) >= MAX_CHECKED_STEPS:
+        kind = HeldOneCycle
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
         of_groups = {}

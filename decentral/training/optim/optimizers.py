@@ -5,7 +5,7 @@ of an element depends only on that element's history, steps this tensor directly
 which parameter_groups.py passes the shapes of the matrices. Any other optimizer is `NeedsShapes`.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 import torch
@@ -20,7 +20,7 @@ from decentral.training.optim.lamb import Lamb
 from decentral.training.optim.lion import Lion
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.needs_shapes import NeedsShapes
-from decentral.training.optim.own_optimizer import own_class, own_factory
+from decentral.training.optim.own_optimizer import Inexact, own_class, own_factory
 from decentral.training.optim.without_compiler import without_compiler
 from decentral.utils.signatures import signature
 
@@ -125,6 +125,16 @@ def needs_whole_parameters(chosen: OptimizerConfig) -> dict[str, str]:
         for (key, part), make in zip(chosen.each.items(), factories(chosen), strict=True)
         if part.name == "muon" or isinstance(make, NeedsShapes)
     }
+
+
+def optimizer_warnings(chosen: OptimizerConfig) -> Iterator[str]:
+    """Yield a warning for each of the `chosen` optimizers whose steps cannot be repeated."""
+    for part, make in zip(chosen.each.values(), factories(chosen), strict=True):
+        if isinstance(make, Inexact):
+            yield (
+                f"{part.name} takes slightly different steps from the same state, for example"
+                " because it adds noise; a resumed run or another engine may give other results"
+            )
 
 
 def factories(chosen: OptimizerConfig) -> list[MakeOptimizer]:

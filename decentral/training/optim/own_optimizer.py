@@ -8,6 +8,7 @@ otherwise one worker's state.
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -25,6 +26,8 @@ from decentral.training.optim.needs_shapes import (
     obstacle_with_shapes,
 )
 from decentral.utils.generators import forked_generators, seed_generators
+
+MAX_NOISE = 3e-3  # as a fraction of a parameter's change in the trial steps
 
 
 def own_class(name: str, key: str) -> type[Optimizer]:
@@ -62,6 +65,16 @@ class OwnOptimizer(Optimizer):
                 p.data, p.grad = data.copy_(p.data), gradient
 
 
+@dataclass(frozen=True)
+class Inexact:
+    """The factory of an optimizer whose trial steps can be repeated only approximately."""
+
+    create: Callable[[list[Any]], Optimizer]
+
+    def __call__(self, parameters: list[Any]) -> Optimizer:
+        return self.create(parameters)
+
+
 def own_factory(
     kind: type[Optimizer], options: dict[str, Any], key: str
 ) -> Callable[[list[Any]], Optimizer]:
@@ -84,6 +97,8 @@ def own_factory(
         obstacle = _obstacle(kind, tuple(options.items()), key == "optimizer.matrices")
         if obstacle is None:
             return NeedsShapes(make)
+        if all(_works_flat(kind, tuple(options.items()), r, MAX_NOISE) for r in (True, False)):
+            return Inexact(make)
         remedy = "Use it in your own training loop, with decentral launch"
         if key == "optimizer" and _obstacle(kind, tuple(options.items()), True) is None:
             remedy = "It works for matrices: set it as optimizer.matrices, and add optimizer.others"
@@ -99,11 +114,13 @@ def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...], only_matrices: bo
 
 
 @keep_results
-def _works_flat(kind: Any, options: tuple[tuple[str, Any], ...], rough: bool) -> bool:
+def _works_flat(
+    kind: Any, options: tuple[tuple[str, Any], ...], rough: bool, tolerance: float | None = None
+) -> bool:
     """Return whether `kind` takes a plain loop's steps on flat tensors, also after a resume."""
     with suppress(Exception):  # for example, because it needs two dimensions
         probe = OptimizerProbe(
-            lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options), rough
+            lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options), rough, tolerance
         )
         if not probe.is_element_wise():
             return False

@@ -12,6 +12,7 @@ from decentral.training.optim.lr_schedules import (
     MakeScheduler,
     Timing,
     check_schedule,
+    early_end,
     timing_of,
 )
 from decentral.training.optim.optimizers import MakeOptimizer
@@ -35,6 +36,11 @@ def preview(
     """
     assert config.lr_schedule is not None
     needs_all_steps = not resumes and config.record.early_stopping_patience is None
+    if (end := early_end(config)) is not None:
+        say(  # a callback may stop the run before
+            f"lr_schedule ends after step {end:,} of {config.steps:,}; any later steps keep its"
+            " last rate"
+        )
     try:
         rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
     except UserError as error:

@@ -111,12 +111,27 @@ def test_one_cycle_is_refused_if_it_cannot_cycle_the_momentum_of_two_optimizers(
         decentral.run(config, **{"task.name": layers})
 
 
+def test_an_optimizer_with_little_noise_runs_with_a_warning(small):
+    noisy = {"name": "tests.helpers.own_optimizers:SlightlyNoisy", "lr": 0.1}
+    first, second = (decentral.run(small, optimizer=noisy) for _ in range(2))
+    assert "adds noise" in str(first.summary["warnings"])
+    torch.testing.assert_close(
+        first.model.state_dict(), second.model.state_dict(), atol=1e-3, rtol=0
+    )
+
+
 @pytest.mark.parametrize("length", [{"total_steps": 12}, {"epochs": 3, "steps_per_epoch": 4}])
-def test_a_run_that_would_outlast_a_long_cycle_is_refused(small, monkeypatch, length):
+def test_a_run_that_outlasts_a_long_cycle_keeps_its_last_rate(small, tmp_path, monkeypatch, length):
     monkeypatch.setattr(lr_schedules, "MAX_CHECKED_STEPS", 10)
     config = small | {"lr_schedule": {"name": "one_cycle", "max_lr": 0.1, "warmup": 2, **length}}
-    with pytest.raises(UserError, match="torch refuses it after step 15"):
-        decentral.run(config)
+    keys = {"record.every": 1}
+    rates = [*decentral.run(config, **keys).metrics.lr]
+    assert rates[:14] == [*decentral.run(config, steps=14, **keys).metrics.lr]
+    assert rates[15:] == [rates[13]] * 5
+
+    stop = [lambda progress: progress.stop() if progress.step == 6 else None]
+    decentral.run(config, out=tmp_path, callbacks=stop)
+    assert decentral.resume(tmp_path).summary["status"] == "done"
 
 
 def test_an_own_schedule_that_fails_late_is_refused(small, monkeypatch):
