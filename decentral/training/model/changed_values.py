@@ -25,7 +25,6 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
-from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple, cast
 
@@ -46,7 +45,6 @@ MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
 MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
 MAX_HASHED = 2**18  # items of a container of integers and strings, which is compared in full
-MIN_STACKED = 2**6  # tensors of a list that is stored as one tensor
 _INTERNALS = TORCH_ATTRIBUTES - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
 _CONTAINER_KEYS = {"container", "argument", "items"}  # of a stacked list, a deque, a kind of dict
@@ -420,12 +418,9 @@ def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     stored = partial(_stored, for_cpu=for_cpu, depth=depth + 1)
     if type(value) is dict:
         return {stored(key): stored(item) for key, item in value.items()}
-    if _is_stackable(value):  # a long history needs no call for each tensor
-        argument = None
-        items = stored(torch.stack([*value]))
-    elif type(value) in (list, tuple):
+    if type(value) in (list, tuple):
         return type(value)(map(stored, value))
-    elif type(value) is deque:
+    if type(value) is deque:
         argument = value.maxlen
         items = stored(list(value))
     elif type(value) is defaultdict and value.default_factory in _FACTORIES.values():
@@ -439,21 +434,13 @@ def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     return {"container": type(value).__name__, "argument": argument, "items": items}
 
 
-def _is_stackable(value: Any) -> bool:
-    """Return whether `value` is a long list of similar tensors."""
-    if type(value) is not list or len(value) < MIN_STACKED or {*map(type, value)} != {Tensor}:
-        return False
-    is_dense = value[0].layout is torch.strided and not value[0].is_nested
-    return is_dense and len({*map(attrgetter("shape", "dtype", "device"), value)}) == 1
-
-
 def _loaded(stored: Any, device: torch.device) -> Any:
     """Undo `_stored`. Tensors that were not on the CPU go to `device`."""
     if isinstance(stored, dict) and stored.keys() == _TENSOR_KEYS:
         return stored["tensor"].to("cpu" if stored["is_cpu"] else device, copy=True)
     if isinstance(stored, dict) and stored.keys() == _CONTAINER_KEYS:
         items = _loaded(stored["items"], device)
-        if stored["container"] == "list":
+        if stored["container"] == "list":  # release 0.15 stacked long lists of tensors
             return list(items)
         if stored["container"] == "deque":
             return deque(items, stored["argument"])

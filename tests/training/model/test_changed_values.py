@@ -389,3 +389,10 @@ def test_a_restart_restores_a_tensor_also_in_the_loss_that_shares_it(is_module, 
 
     train(0, steps=4, out=tmp_path, auto_resume=True)
     assert same_model(train(1, out=tmp_path, auto_resume=True), train(0))
+
+
+def test_a_list_that_release_0_15_has_stacked_is_loaded():
+    model, rows = nn.Linear(1, 1), torch.arange(6.0).view(3, 2)
+    stacked = {"container": "list", "argument": None, "items": {"tensor": rows, "is_cpu": True}}
+    ChangedTensors(model, None).load_state_dict(model, None, {"model.history": stacked})
+    torch.testing.assert_close(model.history, [*rows])
