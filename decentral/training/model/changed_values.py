@@ -44,7 +44,6 @@ from decentral.training.model.flat_model import is_persistent
 MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
 MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
-MAX_HASHED = 2**18  # items of a container of integers and strings, which is compared in full
 _INTERNALS = TORCH_ATTRIBUTES - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
 _CONTAINER_KEYS = {"container", "argument", "items"}  # of a stacked list, a deque, a kind of dict
@@ -363,10 +362,6 @@ def _form(value: Any, depth: int = 0) -> Any:
     if not depth and _is_namespace(value):  # it is compared as a holder
         return dict
     if depth < len(MAX_COMPARED) and isinstance(value, dict | list | tuple | deque):
-        if not depth and len(value) <= MAX_HASHED:
-            flat = (*value, *value.values()) if isinstance(value, dict) else tuple(value)
-            if set(map(type, flat)) <= {int, str}:  # a vocabulary needs no call for each word
-                return len(value), hash(flat)
         items = value.items() if isinstance(value, dict) else value
         sample = islice(items, 0, None, len(value) // MAX_COMPARED[depth] + 1)
         return len(value), hash(tuple(_form(item, depth + 1) for item in sample))

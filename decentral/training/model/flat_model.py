@@ -129,11 +129,7 @@ class FlatModel:
         self.frozen = FrozenParameters(self.module)
         self.paused: frozenset[str] = frozenset()
         self.buffers = Layout(floating)
-        self.not_persistent = [
-            name
-            for name in floating
-            if not is_persistent(self.layer_of(name), name.rpartition(".")[2])
-        ]
+        self.not_persistent = [name for name in unsaved_buffers(module) if name in floating]
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
         if with_x:
             self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised

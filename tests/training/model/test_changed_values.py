@@ -319,15 +319,6 @@ def test_a_copy_in_another_precision_gets_a_float_above_a_cache():
     assert ChangedValues(precise, None).state_dict(model, None) == {"model.temperature": 3.6}
 
 
-def test_one_changed_word_of_a_large_vocabulary_is_found():
-    model = nn.Linear(1, 1)
-    model.counts = {f"word {number}": 0 for number in range(30_000)}
-    changed = ChangedTensors(model, None)
-    assert not changed.state_dict(model, None)
-    model.counts["word 7"] += 1
-    assert changed.state_dict(model, None) == {"model.counts": model.counts}
-
-
 def test_a_new_worker_gets_the_values():
     faults = [{"kind": "kill", "worker": 0, "step": 4}]
     result = run(Annealed, faults=faults, on_worker_failure="replace")
