@@ -51,8 +51,7 @@ def call_named(
     """
     if ":" not in name:
         return call(table, name, options, key, key, beside, **given)
-    is_object = isinstance(name, ObjectName)
-    function = name.object if is_object else import_function(name, f"{key}.name")
+    function = named_object(name, f"{key}.name")
     if not callable(function):
         if options:
             option = next(iter(options))
@@ -123,7 +122,7 @@ def user_function(config: Config, key: str) -> Callable[..., Any] | None:
     name = getattr(getattr(config, key), "name", None)
     if name is None or not is_user_defined(name):
         return None
-    function = name.object if isinstance(name, ObjectName) else import_function(name, f"{key}.name")
+    function = named_object(name, f"{key}.name")
     return function if callable(function) else None
 
 
@@ -140,6 +139,11 @@ def check_flags(config: Config) -> None:
                     " Set false, or annotate the parameter if it takes a text",
                     f"{key}.{name}",
                 )
+
+
+def named_object(name: str, key: str) -> Any:
+    """Return the object that an ObjectName holds, or else `import_function(name, key)`."""
+    return name.object if isinstance(name, ObjectName) else import_function(name, key)
 
 
 def import_function(path: str, key: str) -> Callable[..., Any]:

@@ -15,9 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentral.config.objects import ObjectName
 from decentral.config.options import keep_results
-from decentral.config.user_code import import_function
+from decentral.config.user_code import named_object
 from decentral.errors import UserError
 from decentral.training.optim.element_wise import OptimizerProbe, take_steps
 from decentral.training.optim.needs_shapes import (
@@ -32,7 +31,7 @@ MAX_NOISE = 3e-3  # as a fraction of a parameter's change in the trial steps
 
 def own_class(name: str, key: str) -> type[Optimizer]:
     """Return the class that `name` stands for. Nothing is called unless it is an optimizer."""
-    kind = name.object if isinstance(name, ObjectName) else import_function(name, key)
+    kind = named_object(name, key)
     if not (isinstance(kind, type) and issubclass(kind, Optimizer)):
         raise UserError(
             f"must be a subclass of torch.optim.Optimizer, and not an instance; got {name}", key

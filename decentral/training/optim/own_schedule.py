@@ -8,8 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from decentral.config.objects import ObjectName
-from decentral.config.user_code import error_with_line, import_function
+from decentral.config.user_code import error_with_line, named_object
 from decentral.errors import UserError
 from decentral.training.local_optimizer import SCHEDULED
 from decentral.utils.signatures import signature
@@ -20,7 +19,7 @@ EXAMPLE = "such as lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer
 
 def own_function(name: str) -> Callable[..., Any]:
     """Return the function that `name` stands for. Raise UserError if it takes no argument."""
-    function = name.object if isinstance(name, ObjectName) else import_function(name, KEY)
+    function = named_object(name, KEY)
     if not callable(function) or not signature(function).parameters:
         raise UserError(f"must be a function that takes the optimizer, {EXAMPLE}; got {name}", KEY)
     return function
