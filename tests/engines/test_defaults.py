@@ -194,7 +194,7 @@ def with_layer_in_loss(workers, seed):
     return decentral.Task(nn.Linear(2, 2), WithHead(nn.Linear(2, 2)), (x, x))
 
 
-def test_a_sweep_of_0_15_keeps_training_the_layers_of_its_loss(tmp_path, monkeypatch):
+def test_a_sweep_of_0_15_keeps_training_the_layers_of_its_loss(runner, tmp_path, monkeypatch):
     task = {"name": f"{__name__}:with_layer_in_loss", "batch_size": 2}
     sweep = RUN | {"task": task, "compare": {"seeds": [0]}}
     with monkeypatch.context() as patch:
