@@ -169,7 +169,9 @@ def with_width(workers, seed, width=2):
     return decentral.Task(nn.Linear(2, 2), nn.MSELoss(), (x, x), description=str(width))
 
 
-def test_a_sweep_of_0_15_and_its_winner_keep_the_momentum_and_the_default_for_none(tmp_path):
+def test_a_sweep_of_0_15_and_its_winner_keep_the_momentum_and_the_default_for_none(
+    runner, tmp_path
+):
     task = {"name": f"{__name__}:with_width", "batch_size": 2}
     sweep = RUN | {"task": task, "algorithm": OTHER_DILOCOS[0][0], "compare": {"seeds": [0]}}
     decentral.compare(sweep, out=tmp_path)
@@ -219,7 +221,7 @@ def test_linear_without_arguments_is_refused_but_a_stored_run_resumes(tmp_path, 
     assert decentral.resume(tmp_path, steps=12).metrics.loss.tolist() == expected
 
 
-def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(tmp_path):
+def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(runner, tmp_path):
     sweep = RUN | {"compare": {"seeds": [0]}}
     decentral.compare(sweep, out=tmp_path)
     (first,) = (tmp_path / "points").iterdir()
@@ -245,7 +247,7 @@ def test_a_sweep_recognizes_the_runs_of_a_float64_model(tmp_path, runner):
     assert differences(run, read_sweep(sweep).points) == []
 
 
-def test_a_sweep_recognizes_its_runs_after_their_data_have_changed(tmp_path):
+def test_a_sweep_recognizes_its_runs_after_their_data_have_changed(runner, tmp_path):
     table = tmp_path / "table.csv"
     task = {"name": "table", "file": str(table), "batch_size": 2}
     sweep = RUN | {"task": task, "compare": {"seeds": [0]}}
@@ -295,7 +297,7 @@ def test_a_parameter_may_be_infinite_on_purpose():
     assert result.summary["status"] == "done"
 
 
-def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(tmp_path):
+def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(runner, tmp_path):
     (file := tmp_path / "links.csv").write_text(
         "Source,Target,Type\n0,1,Directed\n1,2,Directed\n2,0,Directed"
     )
@@ -309,7 +311,7 @@ def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(tmp_path):
     assert len(groups.group(runs)) == 1
 
 
-def test_a_diverged_run_is_a_result_of_a_sweep(tmp_path):
+def test_a_diverged_run_is_a_result_of_a_sweep(runner, tmp_path):
     decentral.compare(RUN | {"compare": {"grid": {"optimizer.lr": [0.1, 1e20]}}}, out=tmp_path)
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("points/*/summary.json")]
     assert {summary["status"] for summary in summaries} == {"done"}
