@@ -182,7 +182,7 @@ def charts(found: Mapping[int, Stage], groups: Sequence[Group]) -> list[Chart]:
         curves.append(Curve(row, x, stage.ratios, *band, mark=mark))
     title = "squared distance to the optimum, relative to Parallel SGD"
     moment = "± standard error; a dot marks the end of the transient stage"
-    return [Chart(NAME, title, True, False, curves, moment, NAME)] if curves else []
+    return [Chart(NAME, title, True, False, curves, moment)] if curves else []
 
 
 def explanation(shown: Sequence[Stage]) -> str:
