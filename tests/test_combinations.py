@@ -165,6 +165,8 @@ REFUSED = {
     # The optimizer.
     "optimizer.fused: .* dtype: bfloat16": {"optimizer.fused": True, "dtype": "bfloat16"},
     "lr_schedule.max_lr: needs one value for each": TWO | {"lr_schedule": ONE_CYCLE},
+    "lr_schedule.name: plateau needs common": gossip("ad_psgd") | {"lr_schedule": "plateau"},
+    "lr_schedule.name: plateau needs evaluations": {"lr_schedule": "plateau", "record": {}},
     "lr_schedule.name: cyclic would give all": TWO | {"lr_schedule": CYCLIC},
     # The gradient.
     "task.batch_size: with task.sampling=full": FULL | {"task.batch_size": 32},
@@ -220,6 +222,7 @@ REFUSED = {
     "over.format: a new run needs the format 2; got 1": OVER | {"over.format": 1},
     # Processes that share the model of a worker.
     "algorithm.name: ad_psgd needs a whole model": SHARED | gossip("ad_psgd"),
+    "task: `evaluate` needs a whole model": SHARED | task(evaluate=print),
     "algorithm.name: isoloco needs whole matrices": SHARED | method("isoloco"),
     "optimizer.matrices: needs whole matrices": SHARED | TWO,
     "optimizer.name: lamb needs whole .* set ray.fsdp=false": SHARED

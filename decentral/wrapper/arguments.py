@@ -135,16 +135,17 @@ def check(
         kind = type((not_sgd or inner_optimizers)[0]).__name__.lower()
         momentum = max((group.get("momentum", 0) for group in groups), default=0)
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
+        given = {**named, **options}
         choices = choices_of(
             workers=len(replica_groups.workers),
             seed=seed,
             pace=pace,
             optimizer={"name": kind, "momentum": momentum},
-            algorithm={**named, **options},
+            algorithm={key: value for key, value in given.items() if value is not None},
             topology=topology,
         )
         try:
-            check_unset(choices, {**named, **options}, topology)
+            check_unset(choices, given, topology)
             chosen = choose_algorithm(choices)
             refuse(method_errors(choices, chosen, in_wrap=True))
             schedule_free = any(map(is_schedule_free, inner_optimizers))

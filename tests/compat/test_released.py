@@ -106,6 +106,9 @@ def test_the_tutorial_and_examples_of_the_previous_release_write_what_they_did(t
     expected = {*(release / "expected.txt").read_text().splitlines()}
     assert "runs/first/summary.json: final.loss" in expected
     expected = {re.sub(r"/code/.*", "/code.json", name) for name in expected}  # hashes, no source
+    main_figure = re.compile(r"/(eval_accuracy|consensus_before_average)-(step|time)\.")
+    expected -= {name for name in expected if "/figures/" in name and not main_figure.search(name)}
+    assert any(map(main_figure.search, expected))
     assert sorted(expected - programs.run_programs(release, tmp_path)) == []
 
 

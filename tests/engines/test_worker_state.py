@@ -87,7 +87,8 @@ class Bank(nn.Module):
 def test_each_simulated_worker_has_its_own_large_buffer_of_the_loss(keys):
     result = run(nn.Linear(4, 1), loss := Bank(), **keys)
     assert [*result.metrics.loss] == [*range(1, 13)]
-    assert [*result.metrics.eval_loss.dropna()] == [5, 9, 13]
+    # As in a plain loop, the count continues through the four batches of an evaluation.
+    assert [*result.metrics.eval_loss.dropna()] == [6.5, 10.5, 14.5]
     assert not loss.calls.any()
 
 

@@ -903,6 +903,7 @@ def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsy
 def test_a_plan_adds_the_mildest_quantization_that_removes_most_of_the_waiting(gbps, bits):
     """Two workers compute for 100 ms. Their 50 MB take 400 ms at 1 Gbit/s."""
     link = {"bandwidth_gbps": gbps, "latency_ms": 0, "compute_ms": 100, "send_early": False}
+    link["codec_ms"] = 0
     made = plan(
         PlanOptions(workers=2, parameters=12.5e6, method=["parallel_sgd"], steps=10, **link)
     )

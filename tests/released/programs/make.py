@@ -47,7 +47,6 @@ def run_programs(sources: Path, folder: Path) -> set[str]:
         # New processes and the rendering of figures would take most of the time.
         patch.setattr(driver, "_runner", lambda sweep: InProcess())
         patch.setattr("decentral.analysis.reports.figure_files._chart", lambda *_: Mock())
-        patch.setattr("decentral.analysis.reports.figure_files.allowed_cores", lambda: 1)
         patch.delitem(sys.modules, "mine", raising=False)
         try:
             _run_tutorial(sources / "docs/tutorial.md")
