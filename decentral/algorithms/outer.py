@@ -128,7 +128,7 @@ def diloco(
 
     Args:
         lr: The outer learning rate.
-        momentum: The outer momentum. Its default is that of outer_advice.py.
+        momentum: The outer momentum. By default, `outer_settings` chooses it.
         nesterov: Whether to use Nesterov momentum instead of heavy-ball momentum.
 
     Returns:

@@ -204,8 +204,8 @@ class Experiment:
 
     def is_of_ema(self, name: str) -> bool:
         """Return whether the metric `name` is measured on the moving average."""
-        is_named_so = name.endswith(EMA) and name not in self.evaluation.names
-        return is_named_so and self.config.ema is not None
+        has_suffix = name.endswith(EMA) and name not in self.evaluation.names
+        return has_suffix and self.config.ema is not None
 
     @property
     def held_out_columns(self) -> dict[str, str]:

@@ -3,9 +3,8 @@
 from functools import partial
 from typing import NamedTuple
 
-from decentral.config.objects import ObjectName
 from decentral.config.schema import Config
-from decentral.config.user_code import import_function
+from decentral.config.user_code import named_object
 from decentral.engines.build_lock import build_in_turn, lock_name
 from decentral.engines.experiment import Experiment, build
 from decentral.errors import RunError
@@ -77,6 +76,4 @@ def verify(task: DriverTask) -> list[str]:
 
 def _variables_of_function(config: Config) -> Fingerprint:
     """Return the numbers that the task's function reads from global variables."""
-    name = config.task.name
-    function = name.object if isinstance(name, ObjectName) else import_function(name, "task.name")
-    return numbers_read_by([function])
+    return numbers_read_by([named_object(config.task.name, "task.name")])

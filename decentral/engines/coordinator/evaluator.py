@@ -87,9 +87,8 @@ class Evaluator:
         except EvaluationInterrupted:
             raise
         except Exception as error:
-            if step == 0 or (
-                isinstance(error, WorkerError | OwnEvaluationError) and not is_last_step
-            ):
+            stops_training = isinstance(error, WorkerError | OwnEvaluationError)
+            if step == 0 or (stops_training and not is_last_step):
                 raise
             self.error = _reason_of(error)
             warn(f"the evaluation at step {step} has failed: {self.error}")

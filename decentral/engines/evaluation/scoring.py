@@ -187,7 +187,10 @@ class Scoring:
         def load(
             number: int, rows: slice, batch: tuple[Tensor, ...] = ()
         ) -> tuple[Any, int | None]:
-            """Return the batch `number` of the models `rows` unless it is given, and its size."""
+            """Seed the generators for batch `number`, and return that batch and its size.
+
+            The batch is fetched for the models in `rows`, unless `batch` already holds it.
+            """
             indices = samples[..., self._starts[number] : self._starts[number + 1]]
             if self._before_batch is not None:
                 self._before_batch(self._data, indices)
@@ -198,7 +201,7 @@ class Scoring:
             seed_generators(seed, model.device)  # a loss may draw random numbers
             return batch, None if self._plan.counts_rows else indices.shape[-1]
 
-        def evaluate_one(number: int) -> Tensor:
+        def evaluate_batch(number: int) -> Tensor:
             at_once = max(1, capacity // (self._starts[number + 1] - self._starts[number]))
             batch, results = (), []
             for first in range(0, len(x), at_once):
@@ -217,7 +220,7 @@ class Scoring:
             if self._plan.changes_state:
                 values = self._pass(model, evaluate_all, x, buffers, (), True, skip_metric)
             else:
-                values = torch.stack([evaluate_one(number) for number in batches])
+                values = torch.stack([evaluate_batch(number) for number in batches])
         states = {name: to_cpu(state) for name, state in states.items()}
         means, gathered = self._plan.means, self._gathered
         return Scores(names, averaged, means, gathered, values.cpu(), predictions, states, errors)

@@ -134,7 +134,7 @@ def first_losses(
 ) -> list[Callable[[], Tensor]]:
     """Return forward passes that cover the first `count` samples of `shard`, or of a stream.
 
-    A GPU's batch may not fit into its host, so it is split into parts with _bounded memory.
+    A GPU's batch may not fit into its host, so it is split into parts with bounded memory.
     """
     indices = torch.arange(count)
     if len(shard):

@@ -1,6 +1,6 @@
 """The schedule `plateau`: torch's ReduceLROnPlateau, with one decision for all workers.
 
-loop/plateau_watch.py makes that decision, and each segment brings it to the workers.
+loop/plateau_watch.py makes that decision, and each segment passes it to the workers.
 """
 
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ class Plateau:
     eps: NonNegative = 1e-8
 
     def reduced(self, lr: float, times: int) -> float:
-        """Return the rate of a parameter group that has begun with `lr`, after `times` plateaus."""
+        """Return the rate of a parameter group with initial rate `lr` after `times` plateaus."""
         for _ in range(times):
             lower = max(lr * self.factor, self.min_lr)
             if lr - lower > self.eps:
