@@ -50,12 +50,13 @@ COMMANDS = {
     "simulator": "run job.yaml engine=sim",
     "launch": "launch mine:train --workers 2",
     "compare": SWEEP,
+    "compare on Ray": f"{SWEEP} compare.on=ray",
 }
 
 
 @pytest.mark.parametrize("order", ["driver first", "driver last"])
 @pytest.mark.parametrize("name", COMMANDS)
-@pytest.mark.nightly_except("run-driver last", "launch-driver last", "compare-driver last")
+@pytest.mark.nightly_except("run-driver last", "launch-driver last")
 def test_sigterm_to_every_process_saves_a_checkpoint(name, order, tmp_path):
     stop(COMMANDS[name], order, signal.SIGTERM, tmp_path)
 
@@ -67,6 +68,13 @@ def test_sigterm_to_every_process_saves_a_checkpoint(name, order, tmp_path):
 @pytest.mark.nightly_except("driver-15")
 def test_any_stop_of_a_sweep_saves_a_checkpoint_and_starts_no_further_run(order, number, tmp_path):
     stop(SWEEP, order, number, tmp_path)
+    (summary,) = tmp_path.glob("out/points/*/summary.json")
+    assert json.loads(summary.read_text())["status"] == "stopped"
+
+
+@pytest.mark.nightly
+def test_ctrl_c_saves_a_sweep_on_ray(tmp_path):
+    stop(COMMANDS["compare on Ray"], "driver", signal.SIGINT, tmp_path)
     (summary,) = tmp_path.glob("out/points/*/summary.json")
     assert json.loads(summary.read_text())["status"] == "stopped"
 

@@ -1,26 +1,29 @@
 """Run the points of a sweep as tasks on a Ray cluster.
 
 Each task runs its point in a temporary directory on its node and returns the files. The driver
-writes them to the directory of the sweep. A stop therefore saves no checkpoint of a running point.
+writes them to the directory of the sweep. At a stop, each task returns its files with a checkpoint.
 """
 
+import asyncio
 import math
 import tempfile
 import time
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 import ray
 from ray.exceptions import RayError
 
-from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
-from decentral.analysis.sweeps.places import set_aside
+from decentral.analysis.sweeps.job import REFRESH_S, Job, Outcome, record_failure, run
+from decentral.config.limits import MAX_POINTS
 from decentral.config.schema import RayConfig
 from decentral.engines.cluster.processes.ray_cluster import connect
 from decentral.engines.cluster.shipping import Shipped
 from decentral.engines.inheritance import Inheritance
 from decentral.errors import UserError
-from decentral.records.run_directory import write_atomically
+from decentral.records.progress import Watcher
+from decentral.records.run_directory import remove, write_atomically
 from decentral.training.freed_memory import keep_freed_memory
 
 
@@ -53,6 +56,9 @@ class Cluster:
                     "sim.device",
                 )
             share = 1 / math.ceil((processes or 1) / gpus)
+        # The actor restarts if its node dies, so that the jobs on other nodes continue.
+        actor: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(_StopFlag)
+        self._flag = actor.options(max_concurrency=MAX_POINTS + 1).remote()
         # With these options, Ray ends a process after its GPU task, which frees the GPU's memory.
         self._run = ray.remote(num_cpus=threads, num_gpus=share, max_retries=0)(_run)
         self._driver = Inheritance.of_this_process(config.env or ())
@@ -67,7 +73,9 @@ class Cluster:
         return self._processes or max(1, int(fitting))
 
     def start(self, job: Job) -> None:
-        task = self._run.remote(self._driver, Shipped(job), _read(job.directory), self._threads)
+        shipped = Shipped(job)
+        files = _read(job.directory)
+        task = self._run.remote(self._driver, shipped, files, self._threads, self._flag)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
@@ -83,24 +91,64 @@ class Cluster:
             error, files = ray.get(task)
         except RayError as failure:  # its process or its node died
             return Outcome(job, record_failure(job, str(failure), started))
-        set_aside(job.directory)
-        _write(job.directory, files)
+        job.directory.parent.mkdir(parents=True, exist_ok=True)
+        # The earlier checkpoint stays until all new files are written.
+        with tempfile.TemporaryDirectory(dir=job.directory.parent.parent) as scratch:
+            received = Path(scratch) / job.directory.name
+            _write(received, files)
+            remove(job.directory)
+            received.rename(job.directory)
         return Outcome(job, error)
 
     def close(self) -> None:
-        for task in self._busy:
-            ray.cancel(task, force=True)
-        self._busy = {}
-        self._cluster.close()
+        """Leave the cluster. Running jobs first save a checkpoint, unless Ctrl-C interrupts."""
+        with self._cluster:
+            try:
+                begun = ray.get(self._flag.stop_all.remote()) if self._busy else set()
+                while any(job.directory in begun for job, _ in self._busy.values()):
+                    self.wait(REFRESH_S)
+            finally:
+                for task in self._busy:
+                    ray.cancel(task, force=True)
+                self._busy = {}
+                ray.kill(self._flag)
+
+
+class _StopFlag:
+    """The Ray actor through which the driver stops the running jobs."""
+
+    def __init__(self) -> None:
+        self._is_set = asyncio.Event()
+        self._begun: set[Path] = set()
+
+    async def wait(self, directory: Path) -> None:
+        """Register the job of `directory`, and return when it must stop."""
+        self._begun.add(directory)
+        await self._is_set.wait()
+
+    async def stop_all(self) -> set[Path]:
+        """Stop all jobs, and return the directories of those that have registered."""
+        self._is_set.set()
+        return self._begun
+
+
+class _StoppedBy(Watcher):
+    """Stops a run once the future `stop` is done."""
+
+    def __init__(self, stop: Future[None]):
+        self._stop = stop
+
+    def wants_stop(self) -> bool:
+        return self._stop.done()
 
 
 def _run(
-    driver: Inheritance, shipped: Shipped, files: dict[str, bytes], threads: int
+    driver: Inheritance, shipped: Shipped, files: dict[str, bytes], threads: int, flag: Any
 ) -> tuple[str | None, dict[str, bytes]]:
     """Execute one run of a sweep in a temporary directory.
 
     `shipped` has the job. Unpickling it may import the user's modules. `files` are those of the
-    run that it resumes.
+    run that it resumes. `flag` is the sweep's `_StopFlag`.
 
     Returns:
         The error message (None on success), and the contents of the run's files by relative path.
@@ -108,10 +156,15 @@ def _run(
     driver.use()
     job = shipped.unpickle()
     keep_freed_memory()
-    with tempfile.TemporaryDirectory() as scratch:
-        directory = Path(scratch) / job.directory.name
-        _write(directory, files)
-        return run(job._replace(directory=directory), threads), _read(directory)
+    stop = flag.wait.remote(job.directory)
+    try:
+        with tempfile.TemporaryDirectory() as scratch:
+            directory = Path(scratch) / job.directory.name
+            _write(directory, files)
+            job = job._replace(directory=directory, watcher=_StoppedBy(stop.future()))
+            return run(job, threads), _read(directory)
+    finally:
+        ray.cancel(stop)
 
 
 def _read(directory: Path) -> dict[str, bytes]:
@@ -121,8 +174,7 @@ def _read(directory: Path) -> dict[str, bytes]:
 
 
 def _write(directory: Path, files: dict[str, bytes]) -> None:
-    # Write the summary last, because its presence marks the other files as complete.
-    for name in sorted(files, key=lambda name: name == "summary.json"):
+    for name, content in files.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, files[name])
+        write_atomically(path, content)

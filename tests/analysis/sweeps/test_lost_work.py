@@ -17,6 +17,8 @@ from decentral.analysis.sweeps.observer import Observer
 from decentral.records.progress import Watcher
 from decentral.records.signals import Interruptible
 from tests.helpers.command_line import call
+from tests.helpers.runs import summary_of
+from tests.helpers.sharing import CPUS
 
 pytestmark = pytest.mark.slow
 TOKEN = "made-up-token-1234567890"
@@ -87,6 +89,28 @@ def test_a_failed_run_with_a_loader_continues_from_its_checkpoint(config, limit,
 def test_a_failed_run_on_ray_continues_from_its_checkpoint(config, cluster):
     config["compare"]["on"] = "ray"
     check_resume(config)
+    assert not Path("sweep/.outdated").exists()
+
+
+@pytest.mark.system
+def test_a_stop_on_ray_saves_the_running_run_and_does_not_wait_for_the_queued_one(config, cluster):
+    def stop_once_training(*progress):
+        if "50" in Path("steps").read_text().split():
+            raise KeyboardInterrupt
+
+    Path("broken").unlink()
+    Path("endless.py").write_text(PROGRAM.replace("> 1000", "> 10**6"))
+    config["task"]["name"] = "endless:task"
+    config |= {"steps": 10**6, "checkpoint": {}}
+    config["compare"] = {"on": "ray", "processes": 2, "threads": CPUS, "seeds": 2}
+    observer = Observer()
+    observer.advance = stop_once_training
+    with pytest.raises(KeyboardInterrupt):
+        decentral.compare(config, out="sweep", observer=observer)
+    (run,) = Path("sweep/points").iterdir()
+    summary = summary_of(run)
+    assert summary["status"] == "stopped"
+    assert (run / f"checkpoints/step-{summary['final']['step']:08}").is_dir()
 
 
 def test_a_secret_is_masked_in_errors_and_required_before_any_run(config, runner):
