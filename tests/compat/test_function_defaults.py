@@ -1,7 +1,7 @@
 """A stored config omits the defaults of the functions that it chooses, so these must not change.
 
 To change one, give the runs of earlier releases its old value in decentral/config/defaults.py. Then
-update the file: python -m tests.compat.test_function_defaults
+update the file, as also for a new option: python -m tests.compat.test_function_defaults
 """
 
 import json
@@ -48,9 +48,7 @@ def defaults():
 
 
 def test_the_functions_of_a_config_keep_their_defaults():
-    stored = json.loads(FILE.read_text())
-    current = defaults()
-    assert {key: current.get(key) for key in stored} == stored
+    assert defaults() == json.loads(FILE.read_text())
 
 
 if __name__ == "__main__":
