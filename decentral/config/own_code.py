@@ -26,7 +26,7 @@ from decentral.config.schema import Config
 FUNCTION = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)*:(?!\d)\w+")
 # The names that objects.py gives to an object, and to a function inside another one.
 OBJECT = re.compile(r"__main__:<(\w+).*>")
-INNER = re.compile(r"([\w.]+:\w+)\.<locals>.*")
+INNER = re.compile(r"^([\w.]+:\w+)\.<locals>.*")
 MAIN = "__main__"
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = ("site-packages", "dist-packages", Path(os.__file__).parent.name)
