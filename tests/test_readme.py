@@ -54,15 +54,16 @@ def test_its_headline_has_the_measured_times():
 
 
 def recommendations():
-    """Return the steps that sending takes, and the keys, for each row of the manual's table."""
+    """Return the time to send over the time of a step, and the keys, for each recommendation."""
     page = (ROOT / "docs/plan.md").read_text()
-    rows = re.findall(r"^\| ([\d.]+) steps?\b.*`(algorithm=.*)` \|$", page, re.MULTILINE)
+    rows = re.findall(r"^\| ([\d.]+) .*`(algorithm=.*)` \|$", page, re.MULTILINE)
     assert len(rows) == page.count("`algorithm=") > 3
-    return [(float(steps), keys) for steps, keys in rows]
+    return [pytest.param(float(ratio), keys, id=ratio) for ratio, keys in rows]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("sending_steps", "keys"), recommendations())
+@pytest.mark.nightly_except("0.8", "10")
 def test_the_recommended_method_is_the_first_choice_of_plan(sending_steps, keys):
     job = {"workers": 8, "parameters": 10**7, "steps": 10_000, "compute_ms": 400}
     gbps = 32 * job["parameters"] / 1e9 / (sending_steps * job["compute_ms"] / 1000)
@@ -90,6 +91,7 @@ def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_its_python_example_learns_on_ray(tmp_path):
     check = "print(float((model(x).argmax(1) == (x.sum(1) > 0)).float().mean()))"
     script = tmp_path / "example.py"

@@ -3,7 +3,11 @@
 # paper's ratio of communication to computing.
 # The first run downloads the images, 170 MB (docs/own_task.md).
 # 5 runs of 50 epochs, for a GPU: run it with sim.device=cuda. To compare equal simulated time
-# instead of equal steps, add compare.budget.seconds. docs/paper.md has a short run on a CPU.
+# instead of equal steps, add compare.budget.seconds. These keys race three methods for a few
+# epochs, which takes over an hour on two CPU cores:
+#   compare.budget.seconds=420 compare.methods.gossip=null compare.methods.aga=null
+#   lr_schedule.warmup=2000 record.every=10 record.evaluate_every=null record.evaluations=8
+#   record.train_samples=2000 record.worker_test_samples=250
 name: paper-deep-images
 workers: 8
 steps: 19500

@@ -127,7 +127,7 @@ def diloco(
 
     Take it for large models on slow networks. The local optimizer is usually AdamW. The outer
     optimizer is SGD with Nesterov momentum on the mean pseudo-gradient. The default `momentum` is
-    0.5, and up to 0.8 in long runs of more than four workers. The paper uses 0.9.
+    lower than the paper's, and grows with the number of workers and rounds.
     """
     outer = diloco_step(lr, momentum)
     return local(Every(period), "Douillard et al. 2023, arXiv 2311.08105", outer)
