@@ -256,6 +256,7 @@ def test_a_bert_learns_which_tokens_a_text_has(tmp_path, text, monkeypatch, caps
     torch.testing.assert_close(trained.state_dict(), stored)
 
 
+@pytest.mark.nightly
 def test_a_vae_anneals_its_kl_weight_on_ray_and_draws_digits(cluster, tmp_path):
     pytest.importorskip("matplotlib")
     out = tmp_path / "run"
@@ -278,6 +279,7 @@ def test_a_diffusion_model_trains_on_ray_and_draws_its_samples(cluster, tmp_path
     assert (out / "samples.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.nightly
 def test_clients_with_their_own_loaders_are_ranked_by_their_auc(tmp_path):
     pytest.importorskip("sklearn")
     command = "compare", "federated.yaml", "compare.seeds=1", "--no-figures", "--out", tmp_path

@@ -29,7 +29,7 @@ for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topo
     assert python("-c", program).split() == ["set()", "set()", "False", "True"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_run_command_does_not_import_pandas(tmp_path):
     program = f"""
 import sys

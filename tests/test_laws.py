@@ -214,7 +214,7 @@ def config_of(seed):
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.nightly_except(*map(str, SEEDS[:CI_SEEDS]))
+@pytest.mark.nightly_except("0", "2")
 def test_a_random_config_keeps_all_laws(seed, tmp_path):
     check_laws(config_of(seed), seed, tmp_path)
 
@@ -222,7 +222,7 @@ def test_a_random_config_keeps_all_laws(seed, tmp_path):
 @pytest.mark.system
 @needs_compiler
 @pytest.mark.parametrize("seed", SEEDS[:GPU_SEEDS])
-@pytest.mark.nightly_except(str(SEEDS[0]))
+@pytest.mark.nightly
 def test_a_random_config_keeps_all_laws_on_a_gpu(gpu_process, seed, tmp_path):
     run_on_gpu(check_laws, override(config_of(seed), ON_GPU), seed, tmp_path)
 
@@ -242,9 +242,7 @@ def test_each_law_is_checked_on_most_configs_of_the_default_seeds(count):
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS[:8])
 @pytest.mark.parametrize("case", SENDING + RECIPES)
-@pytest.mark.nightly_except(
-    *(f"{case}-{seed}" for case in (*SENDING[2:], RECIPES[0]) for seed in SEEDS[1:2])
-)
+@pytest.mark.nightly_except("gossip_pga bits overlap-1")
 def test_a_random_config_with_rare_options_keeps_all_laws(case, seed, tmp_path):
     method, *options = case.split()
     config = draw(f"{case} {seed}", (2, 3, 4, 5, 8), [method], options)

@@ -360,6 +360,7 @@ def most_copies(rank):
     return seen
 
 
+@pytest.mark.nightly
 def test_the_planner_knows_the_memory_on_the_gpu():
     """docs/wrapper.md has it in a table, for 7 billion parameters of four bytes on 8 GPUs."""
     rows = {
@@ -426,6 +427,7 @@ def waits_with_bits(rank):
     return seen
 
 
+@pytest.mark.nightly
 def test_a_step_with_bits_waits_for_the_gpu_at_most_twice_and_once_to_find_pruned_weights():
     for *of_models, of_gradients in run_on_gpus(3, waits_with_bits):
         assert max(of_models) <= 2
@@ -489,6 +491,7 @@ def launches_with_bits(rank):
     return counts[2:]
 
 
+@pytest.mark.nightly
 def test_an_average_of_gpt2_with_bits_has_at_most_400_operations():
     assert max(run_on_gpus(3, launches_with_bits, backend="gloo")[0]) <= 400
 

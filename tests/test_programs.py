@@ -75,7 +75,7 @@ def train_on_gpu(name, out):
 @pytest.mark.system
 @needs_compiler
 @pytest.mark.parametrize("name", ON_GPU)
-@pytest.mark.nightly_except("gpt_with_lambda", "character_lstm", "resnet", "plain_options")
+@pytest.mark.nightly_except("gpt_with_lambda", "resnet")
 def test_the_simulator_trains_a_program_on_a_gpu(gpu_process, name, tmp_path):
     config_of(name)  # skips the test if a package is missing
     run_on_gpu(train_on_gpu, name, tmp_path)
@@ -111,7 +111,7 @@ def test_autocast_on_a_gpu_gives_the_losses_of_the_cpu(gpu_process, name, dtype)
 
 
 @pytest.mark.parametrize("name", ON_RAY)
-@pytest.mark.nightly_except("gradient_of_none")
+@pytest.mark.nightly
 def test_ray_trains_a_program_as_if_it_were_large(cluster, large, name, tmp_path, monkeypatch):
     config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
     config["task"] |= {"driver": os.getpid(), "is_large": True}
@@ -167,8 +167,8 @@ SWEEPS = {"sample": ["vocabulary_from_set", "model_built_at_import", "plain_opti
 
 
 @pytest.mark.parametrize("names", SWEEPS.values(), ids=SWEEPS)
-@pytest.mark.nightly_except("sample")
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_a_sweep_trains_the_programs(names, tmp_path):
     methods = {name: {"task": config_of(name)["task"]} for name in names}
     for method in methods.values():

@@ -60,7 +60,7 @@ def threads_used(rank):
     return seen, torch.get_num_threads()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_outer_steps_in_host_memory_take_the_cores_of_their_process():
     assert run_on_ranks(1, threads_used) == [([4, 4], 1)]
 

@@ -26,6 +26,7 @@ def test_a_result_and_a_comparison_load(release):
     assert comparison._repr_html_()
 
 
+@pytest.mark.nightly
 def test_the_hooks_of_a_wrapped_model_load_without_an_import_of_decentral():
     program = r"""
 import pickle

@@ -261,8 +261,8 @@ class Blocks(nn.Module):
 
 
 @pytest.mark.system
-@pytest.mark.nightly_except("True")
 @pytest.mark.parametrize("fsdp", [True, False])
+@pytest.mark.nightly
 def test_the_processes_of_a_worker_keep_their_changes_to_frozen_parameters(cluster, fsdp, tmp_path):
     model = Blocks()
     model.blocks[0].teacher[0].bias += 1

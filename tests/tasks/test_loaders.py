@@ -150,6 +150,7 @@ def test_the_config_overrides_the_batch_size_also_with_its_default_value():
         assert same_model(run(task_of(DataLoader(DATA, 5)), size), expected)
 
 
+@pytest.mark.nightly
 def test_a_sweep_uses_the_loaders_batch_size_unless_it_sets_one(tmp_path):
     task = {"name": "tests.helpers.samplers:task", "sampler": "weighted"}
     methods = {"own": {}, "other": {"task.batch_size": 32}}

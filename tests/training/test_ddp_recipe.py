@@ -82,7 +82,7 @@ def test_k_follows_the_present_workers_in_the_simulator(tmp_path, keys):
     assert_as_by_hand_after_a_death_and_a_resume(tmp_path, keys, "sim")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_k_follows_the_present_real_workers(cluster, tmp_path):
     assert_as_by_hand_after_a_death_and_a_resume(tmp_path, RARE, "ray")
 

@@ -315,6 +315,7 @@ def test_each_process_averages_its_shard(cluster, quick, fsdp):
 
 
 @pytest.mark.parametrize("pick", [None, {"keys": ["ema"], "by": "loss_ema"}])
+@pytest.mark.nightly_except("None")
 def test_it_ranks_a_sweep(pick, tmp_path):
     compare = {"grid": {"ema": [0.5, 0.999]}, "processes": 1, "pick": pick}
     config = CONFIG | {"task": {"name": f"{__name__}:task", "batch_size": 4}, "compare": compare}

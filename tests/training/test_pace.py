@@ -222,7 +222,7 @@ def test_a_resting_worker_takes_part_in_the_average_with_its_present_model():
     assert any(rested for _, rested in ends[1])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_trainer_of_transformers_cannot_skip_steps():
     pytest.importorskip("transformers")
     from decentral.hf import Average

@@ -62,7 +62,7 @@ CASES = [(mode, name) for mode in MODES for name in ("adamw", "lamb")][:-1]  # F
 
 
 @pytest.mark.parametrize(("mode", "name"), CASES)
-@pytest.mark.nightly_except("sim-adamw", "sim-lamb", "ray-adamw", "replicated-lamb")
+@pytest.mark.nightly_except("sim-adamw", "sim-lamb", "ray-adamw")
 def test_with_clipping_accumulation_and_unequal_batches_it_equals_ddp(request, mode, name):
     if mode != "sim":
         request.getfixturevalue("cluster")

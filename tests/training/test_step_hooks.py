@@ -243,7 +243,7 @@ def test_a_resumed_simulation_equals_a_plain_loop(recipe, tmp_path):
 
 @pytest.mark.system
 @pytest.mark.parametrize("recipe", [*RECIPES, steered, gan, switching_once, with_a_trainer])
-@pytest.mark.nightly_except("dino", "steered")
+@pytest.mark.nightly_except("steered")
 def test_a_resumed_run_on_ray_equals_a_plain_loop(cluster, recipe, tmp_path):
     train(recipe, stop_at=7, out=tmp_path, **ON_RAY)
     assert_equals_plain_loop(train(recipe, out=tmp_path, **ON_RAY), recipe)
@@ -285,7 +285,7 @@ def run(task, **keys):
 
 @pytest.mark.system
 @pytest.mark.parametrize("fsdp", [True, False])
-@pytest.mark.nightly_except("True")
+@pytest.mark.nightly
 def test_the_processes_of_a_worker_call_the_hooks_of_a_task_named_in_a_config(cluster, fsdp):
     name = f"{__name__}:taught"
     result = run(name, **ON_RAY, **{"ray.processes_per_worker": 2, "ray.fsdp": fsdp})

@@ -186,6 +186,7 @@ def refused(rank):
             assert train(model, optimizer, 9).dist(weights(network(1))) < 0.01
 
 
+@pytest.mark.nightly
 def test_a_method_with_a_state_needs_a_restart_after_weights_are_replaced():
     run_on_ranks(3, refused)
 
@@ -229,6 +230,7 @@ def constrained(rank):
         optimizer.average()
 
 
+@pytest.mark.nightly
 def test_clamping_sam_and_decay_need_no_restart_if_the_learning_rate_rises_from_zero():
     run_on_ranks(3, constrained)
 
@@ -253,6 +255,7 @@ def editing(rank):
         assert len({sent(options, edit) for edit in (None, "rows", "max_norm", "sam")}) == 1
 
 
+@pytest.mark.nightly
 def test_reset_rows_renormed_embeddings_and_sam_count_as_training():
     run_on_ranks(3, editing)
 
@@ -266,6 +269,7 @@ def exporting(rank):
     assert train(model, optimizer, 2).equal(expected)
 
 
+@pytest.mark.nightly
 def test_a_model_and_its_copies_can_be_exported_between_two_steps():
     run_on_ranks(3, exporting)
 
@@ -302,6 +306,7 @@ def compiled(rank):
     optimizer.average()
 
 
+@pytest.mark.nightly
 def test_the_model_and_the_step_can_be_compiled():
     run_on_ranks(3, compiled)
 

@@ -109,6 +109,7 @@ def both_ways(rank, seeds):
 
 
 @pytest.mark.parametrize(("workers", "seeds"), [(2, range(30)), (3, range(30, 40))])
+@pytest.mark.nightly_except("3-seeds1")
 def test_a_random_loop_equals_the_same_loop_under_ddp(workers, seeds):
     for results in run_on_ranks(workers, both_ways, seeds):
         for seed, (found, expected) in results.items():
@@ -376,6 +377,7 @@ def with_compiled_autograd(rank):
     return flat(p.grad for p in model.parameters())
 
 
+@pytest.mark.nightly
 def test_compiled_autograd_averages_too():
     for gradient in run_on_ranks(2, with_compiled_autograd):
         torch.testing.assert_close(gradient, mean_gradient([0]))

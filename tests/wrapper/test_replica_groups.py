@@ -274,6 +274,7 @@ def change(rank, how):
     return ends
 
 
+@pytest.mark.nightly
 def test_unequal_workers_may_clip_gradients_and_freeze_layers():
     plain = run_on_ranks(2, change, "alone")
     for rank, ends in enumerate(run_on_ranks(3, change, "unequal")):
@@ -401,6 +402,7 @@ def grow(rank, how, folder):
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 3), ("unequal", 4)])
+@pytest.mark.nightly_except("unequal-4")
 def test_a_new_worker_starts_from_the_mean_of_the_others(tmp_path, how, processes):
     run_on_ranks(2, save, "alone", str(tmp_path))
     first, second, new, *_ = run_on_ranks(processes, grow, how, str(tmp_path))
@@ -457,6 +459,6 @@ def calls_upwards(rank, how):
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 2), ("unequal", 3)])
-@pytest.mark.nightly_except("alone-2")
+@pytest.mark.nightly
 def test_the_network_never_calls_the_wrapper(how, processes):
     assert run_on_ranks(processes, calls_upwards, how) == [set()] * processes

@@ -814,6 +814,7 @@ def test_a_sweep_outlives_the_death_of_a_process_and_of_its_driver(
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_ray_cluster_gives_identical_records(cluster, sweep, tmp_path, runner, monkeypatch):
     """The same sweep in this process and as tasks of a cluster, bit for bit."""
     sweep["compare"]["grid"]["optimizer.lr"] = [0.1]

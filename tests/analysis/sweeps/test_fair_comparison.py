@@ -228,6 +228,7 @@ class TestFinalists:
         grid = {"algorithm.name": METHODS[1:], "optimizer.lr": [0.001, 0.1]}
         return base | {"compare": {"grid": grid, "pick": {"keys": ["optimizer.lr"]}, "seeds": 2}}
 
+    @pytest.mark.nightly
     def test_only_the_picked_runs_get_more_seeds(self, sweep, runner):
         first = decentral.compare(sweep, out="out")
         again = decentral.compare(sweep, out="out", resume=True, **{"compare.finalists.seeds": 3})

@@ -88,8 +88,8 @@ def first_choice(parameters, steps, step_ms, gbps):
     return plan(PlanOptions(parameters=parameters, steps=steps, **cluster)).estimates[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1, 4])
+@pytest.mark.nightly
 def test_the_first_choice_for_the_transformer_is_among_the_fastest_whole_jobs(slowdown):
     # A step sleeps for 400 ms, and takes 420 ms in a plain loop.
     first = first_choice(333_184, 600, 420, 0.0111 / slowdown)

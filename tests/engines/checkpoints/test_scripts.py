@@ -159,6 +159,7 @@ first = decentral.run(config, out="first", auto_resume=True)
 """
 
 
+@pytest.mark.nightly
 def test_a_script_may_get_a_second_run_after_a_finished_one(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     python("train.py", cwd=tmp_path)

@@ -42,6 +42,7 @@ def loop(worker, steps=8, before=None):
         optimizer.step()
 
 
+@pytest.mark.nightly
 def test_a_run_that_waits_for_room_keeps_none(launch, monkeypatch):
     monkeypatch.setattr(ray_processes, "PLACEMENT_TIMEOUT_S", 1.0)
     held, free = placement_group([{"CPU": 1}]), []

@@ -116,23 +116,13 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.nightly_except(
-    "accumulation",
-    "forward changes parameters",
-    "buffers",
-    "lost messages",
-    "gradients",
-    "nan in gossip",
-    "nan in a mean",
-    "bits",
-    "bits and nan in a mean",
-)
+@pytest.mark.nightly_except("buffers", "gradients", "bits and nan in a mean")
 def test_early_sending_changes_no_result(name):
     assert compare(load(CONFIG, CASES[name]))
 
 
 @pytest.mark.parametrize("seed", range(20))
-@pytest.mark.nightly_except("0")
+@pytest.mark.nightly
 def test_a_random_config_gives_the_same_weights_with_and_without_early_sending(seed):
     unset = dict.fromkeys(["faults", "over", "gradient.autocast"]) | {"dtype": "float64"}
     # Most drawn configs have one of these, with which they take the plain path.

@@ -199,8 +199,8 @@ def test_the_others_continue_if_a_second_worker_dies_while_nccl_starts(tmp_path,
 
 
 @pytest.mark.parametrize("name", sorted({*ON_RAY} & {*ON_GPU}))
-@pytest.mark.nightly_except("loss_module_knows_the_model")
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # of torch.compile, in the plain loop
+@pytest.mark.nightly
 def test_workers_on_gpus_train_a_program(name, tmp_path, monkeypatch):
     settings = {"gpus_per_worker": 1, "send_early": True, "ahead_s": 0}
     config = config_of(name, engine="ray", workers=2, ray=settings)
@@ -242,7 +242,7 @@ def only_for_gpus(workers, seed):
 
 
 @pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
-@pytest.mark.nightly_except("machines")
+@pytest.mark.nightly
 def test_a_model_that_needs_a_gpu_trains_with_metrics_that_need_a_cpu(changes, monkeypatch):
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
     result = decentral.run(ON_GPUS, **changes, **{"task.name": f"{__name__}:only_for_gpus"})

@@ -137,6 +137,7 @@ def open_stream(worker):
     return reading.place, worker.first_reading == (reading, worker._gradient._read)
 
 
+@pytest.mark.nightly
 def test_a_replacement_has_replayed_its_stream_before_it_joins(cluster, quick):
     with running(quick, workers=2, task={"name": counting_task, "batch_size": 4}) as run:
         run.until(6)

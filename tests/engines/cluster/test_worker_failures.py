@@ -150,6 +150,7 @@ def test_workers_may_be_killed_at_the_measurements_before_an_average(cluster, qu
     )
 
 
+@pytest.mark.nightly
 def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
     cluster, quick, monkeypatch, tmp_path
 ):
@@ -280,6 +281,7 @@ def miss_average(worker, step):
     MeanExchange.finish = cut_off
 
 
+@pytest.mark.nightly
 def test_an_error_ahead_of_the_reports_keeps_earlier_records(cluster, quick):
     with running(quick, workers=3, ray=AHEAD, record={"every": 3}) as run:
         run.on(1, at_step, 13, fail)
@@ -455,6 +457,7 @@ def task(workers, seed):
         (3, "check whether reading them kills a process"),
     ],
 )
+@pytest.mark.nightly
 def test_a_sample_that_kills_its_process_is_named_and_the_work_is_saved(
     cluster, quick, tmp_path, monkeypatch, workers, ending
 ):
@@ -478,7 +481,7 @@ def test_a_sample_that_kills_its_process_is_named_and_the_work_is_saved(
     assert int(checkpoint.parent.name.removeprefix("step-")) >= last["step"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, tmp_path, capsys):
     """Workers die while they write the checkpoints of steps 6 and 9, and no other one joins."""
     save = RayEngine.save

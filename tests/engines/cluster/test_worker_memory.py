@@ -107,6 +107,7 @@ def test_no_phase_needs_another_copy_of_the_model(changes, limit):
 
 # The model that is in flight needs one more copy, and so does the message of each neighbour.
 @pytest.mark.parametrize(("topology", "limit"), [("one_peer_exponential", 6.3), ("ring", 7.3)])
+@pytest.mark.nightly_except("one_peer_exponential-6.3")
 def test_overlap_needs_no_copy_of_the_model_besides_the_messages(topology, limit):
     with hosting(WORKERS) as (port,):
         config = load(CONFIG, {"algorithm.overlap": True, "topology": topology})

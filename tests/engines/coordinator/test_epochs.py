@@ -177,6 +177,7 @@ def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_pat
     assert not any(map(misplaced, reads.counts))
 
 
+@pytest.mark.nightly
 def test_an_elastic_run_makes_its_passes_with_the_workers_that_fit(cluster):
     """Three of eight workers fit. They read what a fixed run of three reads."""
     cpus, reads = ray.cluster_resources()["CPU"] // 3, Reads()

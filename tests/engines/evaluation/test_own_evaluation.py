@@ -245,6 +245,7 @@ def own_task(workers, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("picks", [False, True])
+@pytest.mark.nightly_except("True")
 def test_a_number_of_evaluate_ranks_a_sweep(picks, tmp_path):
     compare = {"grid": {"optimizer.weight_decay": [0.0, 3.0]}, "processes": 1}
     if picks:

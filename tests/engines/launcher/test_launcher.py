@@ -425,6 +425,7 @@ def test_a_run_can_be_stopped_and_continued(launch, tmp_path, capfd):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path):
     out = tmp_path / "run"
 
@@ -912,6 +913,7 @@ def test_the_generator_of_a_sampler_counts_too():
 
 
 @pytest.mark.parametrize("has_seeds", [True, False])
+@pytest.mark.nightly_except("True")
 def test_a_resumed_run_keeps_its_order(has_seeds, launch, tmp_path):
     def begin(worker):
         if not has_seeds:  # as in a checkpoint without this key
@@ -970,6 +972,7 @@ def test_the_mean_before_the_loop_is_the_first_workers_model(launch, tmp_path):
     assert [row.get("untrained") for row in rows] == [1, None, None]
 
 
+@pytest.mark.nightly
 def test_a_new_worker_evaluates_alone_while_the_others_train(launch, tmp_path):
     assert launch(partial(evaluate_first, steps=40, folder=tmp_path), 2) == [(1, -39), (2, -39)]
 
@@ -987,6 +990,7 @@ def with_scaler(worker, passes_scaler):
     return model.weight.item()
 
 
+@pytest.mark.nightly
 def test_averaged_gradients_require_a_scaler_that_new_workers_can_copy(launch):
     assert launch(partial(with_scaler, passes_scaler=True), 2) == [-4.5, -4.5]
     with pytest.raises(decentral.WorkerError, match="scaler=scaler"):
@@ -1015,6 +1019,7 @@ def test_a_worker_may_skip_a_bad_batch(method, launch):
     assert launch(train, 2) == [(even, weight), (odd, weight)]
 
 
+@pytest.mark.nightly
 def test_a_mean_before_the_loop_hides_no_mistake(launch):
     def train(worker, in_loop):
         model = nn.Linear(1, 1)

@@ -189,6 +189,7 @@ def trained_under_wrap(rank, method):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gradients", "models"])
+@pytest.mark.nightly_except("models")
 def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
     for weight, resumed in run_on_ranks(3, trained_under_wrap, method):
         assert relative_error(weight) < 0.27
@@ -273,5 +274,6 @@ def accumulated(rank, interface):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("interface", ["wrap", "hook"])
+@pytest.mark.nightly_except("hook")
 def test_the_errors_of_accumulated_passes_cancel_too(interface):
     assert relative_error(run_on_ranks(3, accumulated, interface)[0]) < 0.27

@@ -111,8 +111,8 @@ def unseeded(workers, seed):
     return made
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.nightly
 def test_workers_with_other_weights_get_those_of_the_driver(tmp_path, capsys):
     for steps in (2, 4):
         config = CONFIG | {"task": unseeded, "steps": steps}

@@ -48,6 +48,7 @@ def exported_weight(folder):
 
 
 @pytest.mark.parametrize(("processes", "end", "steps"), ENDS.values(), ids=ENDS)
+@pytest.mark.nightly_except("at the top level")
 def test_a_normal_exit_contributes_the_last_steps(processes, end, steps, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT + end)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
@@ -83,6 +84,7 @@ def train(closes=False):
 """
 
 
+@pytest.mark.nightly
 def test_a_sharded_site_contributes_at_exit_what_it_does_with_close(tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command = [sys.executable, *torchrun, "--nproc-per-node=2", "train.py"]
