@@ -35,7 +35,7 @@ def joined(entries: list[Any]) -> tuple[Any, list[Tensor]]:
         if different := [other for other in others if other != settings[name]]:
             raise UserError(
                 f"the loaders in `train` must have one {name}; got {settings[name]!r:.60} and"
-                f" {different[0]!r:.60}. Create one, and pass it to all"
+                f" {different[0]!r:.60}. Pass the same value to all"
             )
     readers = max(loader.num_workers for loader in loaders)
     return DataLoader(data, shuffle=True, num_workers=readers, **settings), shards
