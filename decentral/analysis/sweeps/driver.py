@@ -191,8 +191,8 @@ def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
         raise UserError(problem, "compare")
     if not resume and any(map(is_finished, directory.glob("points/*"))):
         remedy = (
-            f"To keep its runs, replace --out by --resume {shell_words(directory)}, or in Python"
-            " add resume=True. To train again, use a new directory"
+            "To train again, use a new directory. To keep its runs, continue it with --resume"
+            f" {shell_words(directory)}"
         )
         if not was_interrupted(directory, stored.points):
             raise UserError(f"{directory} holds a finished sweep. {remedy}")

@@ -381,7 +381,7 @@ class TestSweep:
         assert "worker 1 died before step 4" in row["error"]
         assert row["step"] == 6  # the survivors continue to the next record
         assert "Traceback" in (Path(row["directory"]) / "error.txt").read_text()
-        with pytest.raises(UserError, match="holds a finished sweep"):
+        with pytest.raises(UserError, match=r"holds a finished sweep.* with resume=True$"):
             decentral.compare(sweep, out=tmp_path)
         decentral.compare(sweep, out=tmp_path, resume=True)
         assert len(runner.jobs) == 3
@@ -704,6 +704,7 @@ class TestCommand:
         first, _ = map(str, Path("runs").iterdir())
         said = self.call(capsys, "sweep.yaml", "--out", first, code=2)
         assert "holds a finished sweep" in said
+        assert "continue it with --resume runs/" in " ".join(said.split())
         assert len(runner.jobs) == 8
         self.call(capsys, "sweep.yaml", "compare.seeds=3", "--resume", first)
         assert len(runner.jobs) == 10
