@@ -214,7 +214,7 @@ def config_of(seed):
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.nightly_except("0", "2")
+@pytest.mark.nightly_except(*map(str, SEEDS[:CI_SEEDS]))
 def test_a_random_config_keeps_all_laws(seed, tmp_path):
     check_laws(config_of(seed), seed, tmp_path)
 

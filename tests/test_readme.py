@@ -54,7 +54,7 @@ def test_its_headline_has_the_measured_times():
 
 
 def recommendations():
-    """Return the time to send over the time of a step, and the keys, for each recommendation."""
+    """Return the ratio and the config keys of each row in the manual's table of methods."""
     page = (ROOT / "docs/plan.md").read_text()
     rows = re.findall(r"^\| ([\d.]+) .*`(algorithm=.*)` \|$", page, re.MULTILINE)
     assert len(rows) == page.count("`algorithm=") > 3

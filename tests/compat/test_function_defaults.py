@@ -1,7 +1,7 @@
 """A stored config omits the defaults of the functions that it chooses, so these must not change.
 
-To change one, give the runs of earlier releases its old value in decentral/config/defaults.py. Then
-update the file, as also for a new option: python -m tests.compat.test_function_defaults
+To change one, give the runs of earlier releases its old value in decentral/config/defaults.py.
+After changing or adding a default, run: python -m tests.compat.test_function_defaults
 """
 
 import json

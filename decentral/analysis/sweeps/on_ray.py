@@ -1,7 +1,7 @@
 """Run the points of a sweep as tasks on a Ray cluster.
 
 Each task runs its point in a temporary directory on its node and returns the files. The driver
-writes them to the directory of the sweep. At a stop, each task returns its files with a checkpoint.
+writes them to the directory of the sweep. A task that is stopped saves a checkpoint first.
 """
 
 import asyncio
@@ -57,6 +57,7 @@ class Cluster:
                 )
             share = 1 / math.ceil((processes or 1) / gpus)
         # The actor restarts if its node dies, so that the jobs on other nodes continue.
+        # Each running job has one pending call of `wait`, and `stop_all` needs one more slot.
         actor: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(_StopFlag)
         self._flag = actor.options(max_concurrency=MAX_POINTS + 1).remote()
         # With these options, Ray ends a process after its GPU task, which frees the GPU's memory.
@@ -101,7 +102,7 @@ class Cluster:
         return Outcome(job, error)
 
     def close(self) -> None:
-        """Leave the cluster. Running jobs first save a checkpoint, unless Ctrl-C interrupts."""
+        """Wait for the running jobs to save a checkpoint, cancel the others, and disconnect."""
         with self._cluster:
             try:
                 begun = ray.get(self._flag.stop_all.remote()) if self._busy else set()
