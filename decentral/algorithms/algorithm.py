@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -48,7 +48,7 @@ class Algorithm:
         rule: Defines what a worker does in one step.
         between: Whom a worker averages with between global averages: `Averaging.NEIGHBOURS` or
             `Averaging.NOBODY`.
-        schedule: Decides which steps end in a global average.
+        schedule: Decides which steps end in a global average. By default, none does.
         outer: The outer optimizer, which steps towards each global average. If None, workers
             adopt the average itself.
         wire: The codec with which neighbours send their models. If None, they are not encoded.
@@ -67,7 +67,7 @@ class Algorithm:
 
     rule: StepRule | AsynchronousRule
     between: Averaging
-    schedule: Schedule
+    schedule: Schedule = field(default_factory=Never)
     outer: Outer | None = None
     wire: Compressor | None = None
     gossip_period: int = 1
@@ -150,11 +150,15 @@ class Algorithm:
         compile_codec(bits, device, contracting=not self.rule.averages_gradients)
 
     @property
+    def codec(self) -> Compressor | None:
+        """The codec of the rule or of `wire`, or None."""
+        return getattr(self.rule, "wire", None) or getattr(self.rule, "compressor", self.wire)
+
+    @property
     def quantized_bits(self) -> MessageBits | None:
         """The option `bits`, whether it applies to models, to their changes or to gradients."""
-        for codec in (getattr(self.rule, name, None) for name in ("wire", "compressor")):
-            if isinstance(codec, Rotated):
-                return codec.quantizer.bits
+        if isinstance(self.codec, Rotated):
+            return self.codec.quantizer.bits
         return self.rule.bits if isinstance(self.rule, QuantizedParallel) else self.bits
 
     def mixing(

@@ -366,7 +366,8 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         yield "ray.sizes: only the workers of decentral launch can have different sizes; remove it"
     if config.engine == "ray" and config.ray.backend == "nccl" != config.ray.peer_backend:
         yield (
-            "ray.backend: nccl requires a whole GPU for each process of each worker; set"
+            "ray.backend: nccl requires a whole GPU for each process of each worker, and torch's"
+            " ReconfigureOptions; set"
             f" ray.gpus_per_worker={config.ray.processes_per_worker} without ray.cpu_workers, or"
             " ray.backend=auto"
         )

@@ -21,6 +21,7 @@ from decentral.cli.commands.shared import errors, print_to_stderr
 from decentral.errors import RunError, UserError
 from decentral.records.progress import wrapped
 from decentral.training.freed_memory import keep_freed_memory
+from decentral.utils.imports import preload_torch
 from decentral.utils.messages import sent_to
 from decentral.utils.version import VERSION
 
@@ -57,6 +58,7 @@ def _options(
 ) -> None:
     if context.invoked_subcommand != "profile":  # which measures the user's script as it is
         keep_freed_memory()
+        preload_torch()
 
 
 def _skip_last_collection() -> None:

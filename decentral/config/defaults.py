@@ -1,4 +1,4 @@
-"""The options whose defaults depend on the run, or have changed in release 0.15 or 0.16.
+"""The options whose defaults depend on the run, or have changed since release 0.14.
 
 engines/experiment.py writes their values into the config, so each run stores them. A stored config
 that omits one was therefore written by an earlier release, and has that release's default.
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decentral.compat.runs import earlier_schedule_defaults
-from decentral.config.reading import load
+from decentral.config.reading import REMOVE, load
 from decentral.config.schema import Config
 from decentral.config.storing import options_of
 from decentral.utils.messages import warn_once
@@ -16,6 +16,19 @@ from decentral.utils.messages import warn_once
 type Options = Mapping[str, Any]
 
 NESTEROV = "diloco", "isoloco"  # as methods, and as outer optimizers
+# The keys that an upgrade step may ask users to set, in order to keep an earlier release's value.
+UPGRADE_KEYS = (
+    "algorithm.keep",
+    "algorithm.momentum",
+    "algorithm.outer.momentum",
+    "lr_schedule.factor",
+    "lr_schedule.interval",
+    "lr_schedule.monitor",
+    "lr_schedule.total_iters",
+    "network.codec_ms",
+    "optimizer.train_loss_module",
+    "topology.both_ways",
+)
 
 
 def with_options(config: Config, section: str, options: Options) -> Config:
@@ -61,18 +74,40 @@ def with_earlier_defaults(config: Config, release: tuple[int, int] = (0, 14)) ->
     method = config.algorithm
     options = earlier_method_defaults(method.name, method.options, release)
     config = with_options(config, "algorithm", options)
+    config = _with_free_codec(config)
     if release >= (0, 15):
         return config
     config = with_options(config, "lr_schedule", _omitted_by_schedule(config))
     return config.model_copy(update={"dtype": config.dtype})
 
 
+def _with_free_codec(config: Config) -> Config:
+    """Give `network.codec_ms` its default up to release 0.16, unless it is set."""
+    is_set = "codec_ms" in config.network.model_fields_set
+    return config if is_set else with_options(config, "network", {"codec_ms": 0.0})
+
+
+def with_implied_options(config: Config) -> Config:
+    """Return `config` with the options of its schedule that a new run may have to state.
+
+    Without them, a stored run has these same values.
+    """
+    if (schedule := config.lr_schedule) is None:
+        return config
+    implied: dict[str, Any] = {} if config.epochs is None else {"interval": "step"}
+    if schedule.name == "linear":
+        implied["total_iters"] = 5
+    if schedule.name == "plateau" and config.record.metric_for_best_model is None:
+        implied["monitor"] = "loss"
+    return with_options(config, "lr_schedule", implied | schedule.options)
+
+
 def with_stored_defaults(config: Config, stored: Config) -> Config:
     """Return `config` with the values of a `stored` run for the options that it omits."""
     before = options_of(stored)
-    if dropped := null_options(config).keys() - before:  # as releases before 0.16 did
+    if dropped := null_options(config).keys() - before:  # as earlier releases did
         warn_once(f"the run keeps the default of {', '.join(sorted(dropped))} instead of None")
-        config = load(config, dict.fromkeys(dropped))
+        config = load(config, dict.fromkeys(dropped, REMOVE))
     method = config.algorithm
     options = stored_method_defaults(method.name, method.options, stored.algorithm.options)
     config = with_options(config, "algorithm", options)
@@ -81,14 +116,16 @@ def with_stored_defaults(config: Config, stored: Config) -> Config:
         section, _, name = key.partition(".")
         if getattr(config, section) is not None:
             config = with_options(config, section, {name: before[key]})
+    if stored.network.codec_ms == 0:
+        config = _with_free_codec(config)
     if "dtype" in config.model_fields_set:
         return config
     return config.model_copy(update={"dtype": stored.dtype})
 
 
-def null_options(config: Config) -> dict[str, None]:
+def null_options(config: Config) -> dict[str, Any]:
     """Return the overrides that remove the options for which a user's function gets None."""
-    return {key: None for key, value in options_of(config).items() if value is None}
+    return {key: REMOVE for key, value in options_of(config).items() if value is None}
 
 
 def _omitted_by_schedule(config: Config) -> dict[str, float]:

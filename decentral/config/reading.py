@@ -6,6 +6,7 @@ The options of a task, a topology or a method are validated later, when experime
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any
@@ -34,6 +35,7 @@ from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
 from decentral.utils.masking import masked
 from decentral.utils.messages import warn
+from decentral.utils.signatures import signature
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # [address]:port, which is a malformed list in YAML
 INTEGER, FLOAT = "tag:yaml.org,2002:int", "tag:yaml.org,2002:float"
@@ -47,6 +49,7 @@ SPACES = re.compile(
     rf"|(?<=[:,{{\[]){_BLANKS}|{_BLANKS}(?=[:,#}}\]]|$)",
     re.MULTILINE,
 )
+REMOVE: Any = object()  # as the value of an override: removes even a user's option
 
 type Source = str | Path | Mapping[str, Any] | Config
 
@@ -61,7 +64,7 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
         source: the path of a YAML file, the name of a config that ships with decentral, a mapping,
             or a Config.
         overrides: dotted keys and their values, such as {"task.batch_size": 8}. The value None
-            removes a key, so that its default applies.
+            removes a key, so that its default applies. Only a user's function gets it as a value.
 
     Returns:
         The validated config.
@@ -141,6 +144,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         if overrides.get(f"record.{key}") is not None and isinstance(changed.get("record"), dict):
             changed["record"].pop(other, None)
     for key, value in overrides.items():
+        value = None if value is REMOVE else value
         check_size(value, key)
         *parents, last = key.split(".")
         is_within_option = len(parents) > 1 and parents[0] in FUNCTION_SECTIONS
@@ -171,7 +175,22 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
             section[key_in(section, last)] = as_config(value)
         for depth, each in reversed(objects.items()):
             each.apply_override([*parents[depth:], last], value, key)
+    for key, value in overrides.items():  # only now is the section's function known
+        place, _, option = key.partition(".")
+        if value is None and place in FUNCTION_SECTIONS and _takes(changed.get(place), option):
+            changed[place][option] = None
     return changed
+
+
+def _takes(section: Any, option: str) -> bool:
+    """Return whether a config's `section` names a user's function with the parameter `option`."""
+    if isinstance(section, dict) and is_user_defined(name := section.get("name")):
+        from decentral.config.user_code import named_object  # imports torch
+
+        with suppress(UserError, TypeError, ValueError):  # building the run reports a wrong name
+            function = name if is_object(name) else named_object(name, "name")
+            return option in signature(function).parameters
+    return False
 
 
 # Paths

@@ -42,6 +42,7 @@ from decentral.config.types import (
     duration_s,
 )
 from decentral.errors import UserError
+from decentral.utils.imports import can_reconfigure_nccl
 from decentral.utils.masking import masked
 
 if TYPE_CHECKING:
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
 MAX_WORKERS = 100_000
 MAX_BATCHES = 1_000_000  # per step
 MAX_READERS = 256  # per worker
+# The default of `network.codec_ms`, in steps: 48 of 400 ms for benchmarks/networks' transformer.
+CODEC_SHARE = 0.12
 Seed = Annotated[int, Field(ge=0, lt=2**63)]
 CHOSEN_BY_KIND = "task.partition", "network.jitter"  # the keys of the sections that are a `Kind`
 
@@ -311,8 +314,9 @@ class NetworkConfig(Keys):
     """Protocol overhead in bytes per byte of payload; 0.068 for TCP over Ethernet."""
     compute_ms: NonNegative | None = None
     """The time of a local step, with all its batches; by default it is measured at the start."""
-    codec_ms: NonNegative = 0.0
-    """A worker's time to encode and decode the model for one average, if the method has a codec."""
+    codec_ms: NonNegative | Literal["auto"] = "auto"
+    """A worker's time to encode and decode the model for one average, if the method has a codec.
+    `auto` is 12% of a step, or 0 for a cast to 16 bits and with `over`."""
     jitter: Jitter | None = None
     """How the time of a local step varies."""
     stragglers: StragglersConfig | None = None
@@ -532,7 +536,8 @@ class RayConfig(Keys):
         """The backend between workers: NCCL requires that each process has its own GPU."""
         has_own_gpu = self.gpus_per_worker >= self.processes_per_worker and not self.cpu_workers
         by_default = self.backend == "auto" and self.processes_per_worker == 1
-        return "nccl" if has_own_gpu and (by_default or self.backend == "nccl") else "gloo"
+        is_chosen = has_own_gpu and (by_default or self.backend == "nccl")
+        return "nccl" if is_chosen and can_reconfigure_nccl() else "gloo"
 
     @property
     def uses_fsdp(self) -> bool:

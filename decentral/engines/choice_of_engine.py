@@ -45,11 +45,11 @@ def _as_stored(source: Source) -> Source:
     if not (is_winner or is_config_of_run(path)):
         return source
     from decentral.engines.checkpoints.resuming import with_first_defaults  # slow to import
-    from decentral.records.run_directory import load_stored, runs_of_sweep
+    from decentral.records.run_directory import first_release, load_stored, read_version
 
     if is_winner:
-        return with_first_defaults(load(path), runs_of_sweep(path.parent))
-    return with_first_defaults(load_stored(path), [path.parent])
+        return with_first_defaults(load(path), first_release(path.parent))
+    return with_first_defaults(load_stored(path), read_version(path.parent))
 
 
 def describe_place(config: Config) -> str:

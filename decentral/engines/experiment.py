@@ -64,7 +64,7 @@ from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, mo
 from decentral.tasks.checks.settings import attributes_fingerprint, variables_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.data import in_memory
-from decentral.tasks.task import OWN_FUNCTIONS, loaders_of, model_and_loss, order_of
+from decentral.tasks.task import OWN_FUNCTIONS, functions_of, loaders_of, model_and_loss, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -90,7 +90,6 @@ from decentral.training.model.module_copies import (
 )
 from decentral.training.model.own_functions import with_own_functions
 from decentral.training.model.shared_memory import check_shared_memory
-from decentral.training.model.user_objects import functions_of
 from decentral.training.optim.elastic_schedule import with_fitted_schedule
 from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule, schedule_defaults
 from decentral.training.optim.optimizers import MakeOptimizer, factories

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from decentral.engines.torch_settings import apply_settings, read_settings
+from decentral.utils.imports import preload_torch
 from decentral.utils.messages import warn
 
 # Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
@@ -86,8 +87,7 @@ class Inheritance:
         # This machine's libraries come before those of the driver, which may be other builds.
         sys.path[:] = dict.fromkeys([*self.own_paths, *sys.path, *self.library_paths])
         sys.argv = [*self.arguments]
-        # The processes of a DataLoader would otherwise import torch in every epoch.
-        multiprocessing.set_forkserver_preload(["__main__", "torch"])
+        preload_torch()
         default = "fork" if sys.platform == "linux" else None
         multiprocessing.set_start_method(self.start_method or default, force=True)
         os.environ |= self.variables

@@ -340,6 +340,7 @@ def _execute(
         experiment = engine.experiment
         announce_evaluation(experiment)
         coordinator = Coordinator(experiment, engine, watcher.evaluate, times, advisers(engine))
+        coordinator.evaluator.wants_stop = watcher.wants_stop
         output.load_checkpoint(coordinator, engine)
         if resumed is not None:
             _begin_resumed(resumed, coordinator, output)

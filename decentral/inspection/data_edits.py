@@ -33,7 +33,7 @@ class DataEdits:
     @contextmanager
     def in_callbacks(self) -> Iterator[None]:
         """Note changes within the context."""
-        snapshots = [] if self.found else self._snapshots()
+        snapshots = [] if self.found else _snapshots(self._data)
         yield
         self.found |= any(each.changes() for each in snapshots)
 
@@ -47,12 +47,18 @@ class DataEdits:
 
     @cached_property
     def _first_snapshots(self) -> list[Snapshot]:
-        return self._snapshots()
+        return _snapshots(self._data)
 
-    def _snapshots(self) -> list[Snapshot]:
-        attributes = _Attributes(data=self._data)
-        with_code = [each for each in attributes.values() if not isinstance(each, dict | list)]
-        return [attributes, OuterState([self._data, *with_code])]
+
+def reached_by_data(data: object) -> list[object]:
+    """Return the objects in the attributes and the outer variables of `data` and its transforms."""
+    return [part for snapshot in _snapshots(data) for part in snapshot.values()]
+
+
+def _snapshots(data: object) -> list[Snapshot]:
+    attributes = _Attributes(data=data)
+    with_code = [each for each in attributes.values() if not isinstance(each, dict | list)]
+    return [attributes, OuterState([data, *with_code])]
 
 
 class _Attributes(BoundSnapshot):

@@ -1,13 +1,13 @@
-"""Saves the closure and global variables of a user's functions, which no copy of a model has."""
+"""Finds, saves and sets the *outer* variables of a user's functions: globals and closures."""
 
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from numbers import Number
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from decentral.inspection.object_walk import global_names, is_users
+from decentral.inspection.object_walk import global_names, instructions_of, is_users
 from decentral.inspection.snapshot import Snapshot, is_library_class
 
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
@@ -19,11 +19,12 @@ class OuterState(Snapshot):
     Names begin with `outer.`. Changes in place are not tracked for the `ignored` objects.
 
     Attributes:
+        places: The variables, by name.
         variables: The values by name, as they were last read.
     """
 
     def __init__(self, functions: Iterable[Any], ignored: Iterable[object] = ()):
-        self._places = _places_of(functions)
+        self.places = _places_of(functions)
         self.variables: dict[str, Any] = {}
         self._read()
         super().__init__(ignored, outer=self.variables)
@@ -37,28 +38,35 @@ class OuterState(Snapshot):
         """Return the names of the variables whose number has changed."""
         changes = [c for c in self.differences() if isinstance(c.old, Number)]
         names = [change.name.removeprefix("outer.") for change in changes]
-        return [name for name in names if name in self._places]
+        return [name for name in names if name in self.places]
 
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`."""
         self._read()
-        current = dict(self.variables)
         super().restore(only)
-        for name, value in self.variables.items():
-            if name in current and current[name] is not value:
-                if isinstance(place := self._places[name], CellType):
-                    place.cell_contents = value
-                else:
-                    place[0][place[1]] = value
+        exchange(self.places, self.variables)
 
     def _assigned(self) -> Iterator[tuple[str, Any, Any, Any]]:
         self._read()
         return super()._assigned()
 
     def _read(self) -> None:
-        for name, place in self._places.items():
+        for name, place in self.places.items():
             with suppress(ValueError, KeyError):  # the variable has no value
                 self.variables[name] = _value_at(place)
+
+
+def exchange(places: Mapping[str, Place], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Give some of the variables in `places` new `values`, and return their previous values."""
+    previous = {}
+    for name in places.keys() & values.keys():
+        place = places[name]
+        previous[name] = _value_at(place)
+        if isinstance(place, CellType):
+            place.cell_contents = values[name]
+        else:
+            place[0][place[1]] = values[name]
+    return previous
 
 
 def _value_at(place: Place) -> Any:
@@ -68,9 +76,12 @@ def _value_at(place: Place) -> Any:
 def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
     """Return the variables that the user's code in `functions` names, each under a unique name."""
     places: dict[str, Place] = {}
+    seen = set()
     for function in users_functions(functions):
         for name, place in _own_places(function).items():
-            places[f"{name}{len(places)}" if name in places else name] = place
+            if (key := (name, id(place if isinstance(place, CellType) else place[0]))) not in seen:
+                seen.add(key)
+                places[f"{name}:{len(places)}" if name in places else name] = place
     return places
 
 
@@ -80,6 +91,16 @@ def _own_places(function: FunctionType) -> dict[str, Place]:
     read, assigned = global_names(code)
     names = sorted((read | assigned) & function.__globals__.keys() - cells.keys())
     return cells | {name: (function.__globals__, name) for name in names}
+
+
+def assigned_variables(functions: Iterable[Any]) -> set[str]:
+    """Return the names of the outer variables that the user's code in `functions` assigns."""
+    return {
+        each.argval
+        for function in users_functions(functions)
+        for each in instructions_of(function.__code__)
+        if each.opname in ("STORE_GLOBAL", "STORE_DEREF")
+    }
 
 
 def users_functions(functions: Iterable[Any]) -> Iterator[FunctionType]:

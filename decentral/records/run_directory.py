@@ -183,9 +183,10 @@ def is_run(path: Path) -> bool:
     return os.path.isfile(path / "config.yaml") or is_launched(path)
 
 
-def runs_of_sweep(path: Path) -> list[Path]:
-    """List the runs that have begun in the sweep directory `path`."""
-    return [each.parent for each in path.glob("points/*/metrics.jsonl")]
+def first_release(path: Path) -> tuple[int, int] | None:
+    """Return the earliest release that wrote a run of the sweep in `path`, or None without runs."""
+    runs = path.glob("points/*/metrics.jsonl")
+    return min((read_version(each.parent) for each in runs), default=None)
 
 
 def is_bucket(place: str) -> bool:

@@ -3,7 +3,7 @@
 import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
@@ -46,6 +46,7 @@ from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrap
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
+from decentral.tasks.user_objects import VARIABLES, OwnFunctions
 from decentral.tasks.weights import Alignment
 from decentral.utils.generators import forked_generators
 from decentral.utils.signatures import signature
@@ -98,12 +99,24 @@ def model_and_loss(module: Any) -> tuple[Any, nn.Module | None]:
 
 def shown_path(path: str) -> str:
     """Return the path of a value in a copy of the model, such as `loss.center`, for a message."""
-    return path.removeprefix(f"model.{OWN_FUNCTIONS}.")
+    return path.removeprefix(f"model.{OWN_FUNCTIONS}.").removeprefix(f"{VARIABLES}.")
 
 
 def own_functions(module: Any) -> Mapping[str, Metric]:
     """Return the functions that belong to this copy of a model. See own_functions.py."""
     return vars(original(model_and_loss(module)[0])).get(OWN_FUNCTIONS, {})
+
+
+def functions_of(module: Any) -> OwnFunctions | None:
+    """Return the `own_functions`, or None if this copy of a model has none."""
+    functions = own_functions(module)
+    return functions if isinstance(functions, OwnFunctions) else None
+
+
+def using_variables(module: Any) -> AbstractContextManager[None]:
+    """Return the context in which the user's code has the outer variables of this model's copy."""
+    functions = functions_of(module)
+    return nullcontext() if functions is None else functions.using_variables()
 
 
 @dataclass
@@ -439,7 +452,8 @@ class Task:
                 else:
                     call = partial(_apply, metric, *cloned((output, target)))
             try:
-                values.append(call())
+                with using_variables(model):
+                    values.append(call())
             except Exception as error:
                 if on_error is None or name == "loss":
                     raise
@@ -457,7 +471,8 @@ class Task:
 
     def loss_of_output(self, model: Any, output: Any, target: Any) -> Tensor:
         """Compute the loss from an `output` of `model`."""
-        return trained_loss(_apply(self._loss_of(model), output, target))
+        with using_variables(model):
+            return trained_loss(_apply(self._loss_of(model), output, target))
 
     def _call_with_model(
         self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
@@ -477,19 +492,22 @@ class Task:
 
     def score(self, name: str, output: Any, target: Any, model: Any = None) -> Tensor:
         """Compute the metric function `name` from the output, with the copy in `model` if given."""
-        own = {} if model is None else own_functions(model)
-        return _apply({**self.all_metrics, **own}[name], output, target)
+        if model is None:
+            return _apply(self.all_metrics[name], output, target)
+        with using_variables(model):
+            return _apply(own_functions(model)[name], output, target)
 
     def forward(self, model: Callable[..., Any], batch: Sequence[Any]) -> Any:
         """Return the output of `model` on a batch."""
         model, given = model_and_loss(model)[0], self.unpacked(batch)
-        if isinstance(given, Mapping):
-            return call_with_dict(model, self._signature, given, self.loss is model_loss)
-        if target_of(given) is None:
-            return model(*given) if isinstance(given, tuple) else model(given)
-        if self.loss is model_loss:
-            return model(*given[:-1], labels=given[-1])
-        return model(*given[:-1])
+        with using_variables(model):
+            if isinstance(given, Mapping):
+                return call_with_dict(model, self._signature, given, self.loss is model_loss)
+            if target_of(given) is None:
+                return model(*given) if isinstance(given, tuple) else model(given)
+            if self.loss is model_loss:
+                return model(*given[:-1], labels=given[-1])
+            return model(*given[:-1])
 
     @contextmanager
     def evaluating_loss(self, model: Any) -> Iterator[None]:

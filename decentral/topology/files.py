@@ -305,7 +305,12 @@ READERS = (*PARSERS,)  # the suffixes of graph files
 
 
 def _check_links(graph: nx.Graph) -> None:
-    """Raise ValueError if a link attribute is invalid, or differs between parallel links."""
+    """Raise ValueError if a link attribute is invalid, or differs between parallel links.
+
+    If a table has a line for each direction, the last link gets the slower values of the two,
+    because an exchange waits for both directions.
+    """
+    both_directions = graph.graph.pop("both_directions", ())
     arrow = "->" if graph.is_directed() else "--"
     known: dict[Any, Any] = {}
     given = {name for *_, data in graph.edges(data=True) for name in data}
@@ -316,7 +321,9 @@ def _check_links(graph: nx.Graph) -> None:
         _check_numbers(data, numeric, f"edge {u} {arrow} {v}")
         for name in data.keys() & {*EDGE_ATTRIBUTES}:
             before = known.setdefault((u, v, name), data[name])
-            if before != data[name]:
+            if name != "mixing" and (u, v) in both_directions:
+                data[name] = (max if name == "latency_ms" else min)(before, data[name])
+            elif before != data[name]:
                 raise ValueError(
                     f"it has two links {u} -- {v}, with {name} {before} and {data[name]}"
                 )

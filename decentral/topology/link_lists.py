@@ -44,7 +44,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
         order of appearance. If decentral knows none of the additional columns, the graph attribute
         `unknown_columns` lists those with numbers. Without a header, a third column becomes the
         links' `weight`, and the graph attribute `unnamed_column` is set. `absent_directions` lists
-        the reverse of each link that goes one way according to the column Type.
+        the reverse of each link that goes one way according to the column Type, and
+        `both_directions` the pairs that have a line for each direction.
 
     Raises:
         ValueError: if a line does not describe a link.
@@ -85,6 +86,7 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
         links = [(numbers[u], numbers[v], data) for u, v, data in links]
     graph.add_edges_from(links)
     pairs = {(u, v) for u, v, _ in links}
+    graph.graph["both_directions"] = {(u, v) for u, v in pairs if (v, u) in pairs}
     pairs |= {(v, u) for u, v, data in links if str(data.get("type")).lower() != "directed"}
     if absent := [(v, u) for u, v in pairs if (v, u) not in pairs]:
         graph.graph["absent_directions"] = absent

@@ -21,12 +21,18 @@ from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.outer_state import OuterState
 from decentral.inspection.snapshot import BoundSnapshot, Snapshot
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
-from decentral.tasks.task import Task, WithLoss, model_and_loss, own_functions
+from decentral.tasks.task import (
+    Task,
+    WithLoss,
+    functions_of,
+    model_and_loss,
+    own_functions,
+    using_variables,
+)
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.modes import mark_frozen_parts
 from decentral.training.model.module_copies import cast_module, copy_module
-from decentral.training.model.user_objects import functions_of
 from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import seed_generators
@@ -105,7 +111,8 @@ def trial_now(step: int, steps: int, epoch_steps: int | None) -> Now:
 @torch.no_grad()
 def call_hook(name: str, module: nn.Module, now: Now) -> None:
     """Call the copy of the hook `name` that belongs to `module`."""
-    own_functions(module)[name](model_and_loss(module)[0], now)
+    with using_variables(module):
+        own_functions(module)[name](model_and_loss(module)[0], now)
 
 
 def _structure_of(module: nn.Module) -> dict[str, Any]:

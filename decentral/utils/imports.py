@@ -1,6 +1,7 @@
 """Speeds up imports, and tells users how to install a missing package."""
 
 import gc
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -58,3 +59,15 @@ def _requirements(extra: str) -> list[str]:
     # An extra that refers to another extra was expanded into its packages at build time.
     pairs = (line.partition(";") for line in lines)
     return [name.strip() for name, _, marker in pairs if f"extra == '{extra}'" in marker]
+
+
+def preload_torch() -> None:
+    """Let a DataLoader's processes start with torch, instead of importing it in every epoch."""
+    multiprocessing.set_forkserver_preload(["__main__", "torch"])
+
+
+def can_reconfigure_nccl() -> bool:
+    """Return whether torch has the experimental interface with which workers reconnect NCCL."""
+    from torch.distributed import distributed_c10d  # slow to import
+
+    return hasattr(distributed_c10d, "ReconfigureOptions")

@@ -12,10 +12,11 @@ MIN_LENGTH = 8  # of a secret that is also masked where it has no name; "1" occu
 # Both patterns match the end of a name in lower case, with underscores between its words.
 _SECRET_NAME = re.compile(
     r"(^|_)(password|passwd|passphrase|secret|authorization"
-    r"|(api|access|account|private|secret)_?key|(access|api|auth|hf|hub)_?token)$"
+    r"|(api|access|account|private|secret|hf|wandb)_?key|(access|api|auth|hf|hub)_?token)$"
 )
 _TOKEN_NAME = re.compile(r"(^|_)token$")
 _LONG_TOKEN = re.compile(r"[\w.+/=~%&:-]{16,}")  # unlike a tokenizer's, such as <pad> or [MASK]
+_LONG_KEY = re.compile(r"[\w-]*(?=[a-zA-Z]*\d)[a-zA-Z\d]{24}[\w-]*")  # unlike a column or a path
 _URL_PASSWORD = re.compile(
     r"(://[^\s/@:\[]*:)(?!\d*/)[^\s@]+(?:@[^\s@/]+)*(?=@)"  # user:PASSWORD@, but not host:80/a@b
     r"|(https?://)[\w-]{16,}(?=@)"  # a token in place of the user
@@ -45,6 +46,8 @@ def masked(value: Any, name: str = "") -> Any:
 def _is_secret(name: str, text: str) -> bool:
     name = re.sub(r"[.-]|(?<=[a-z])(?=[A-Z])", "_", name).lower()
     if _TOKEN_NAME.search(name) and _LONG_TOKEN.fullmatch(text):
+        return True
+    if name.endswith("_key") and _LONG_KEY.fullmatch(text):
         return True
     return bool(text and _SECRET_NAME.search(name))
 

@@ -138,7 +138,8 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
             table += worth_columns(results).items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
     if is_main_shown and results.criterion is not results.main:
-        caption.append(f"The {results.criterion.title} selects the winner, and orders the rows.")
+        title = results.criterion.title
+        caption.append(f"The {title} selects the winner, and orders the rows below the baseline.")
     if 1 < sum(group.is_finalist for group in results.groups) < len(results.groups):
         caption.append(
             "Only the finalists compete for that. They have more seeds, so compare them with other"

@@ -14,6 +14,7 @@ from decentral.analysis.results.labels import shortened
 from decentral.analysis.results.runs import Run, merged, sweeps_of
 from decentral.compat import clipping
 from decentral.compat.sweeps import add_earlier_links
+from decentral.config.defaults import with_implied_options
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
@@ -230,9 +231,9 @@ def _shared_keys(run: Run) -> dict[str, Any]:
     and links, so they match every value of those.
     """
     if run.planned is None or run.budget is None:
-        keys = flat(run.config, IGNORED)
+        keys = flat(with_implied_options(run.config), IGNORED)
     else:
-        keys = flat(run.planned, (*IGNORED, "steps"))
+        keys = flat(with_implied_options(run.planned), (*IGNORED, "steps"))
         keys[f"budget.{run.budget.unit}"] = run.budget.amount
     if run.config.optimizer.train_loss_module:  # as for runs that omit it
         del keys["optimizer.train_loss_module"]

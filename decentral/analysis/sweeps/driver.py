@@ -72,6 +72,7 @@ from decentral.engines.checkpoints.resuming import with_first_defaults
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
+from decentral.engines.loop.advice import announce
 from decentral.engines.preflight import prepare, with_evaluation
 from decentral.engines.simulator.engine import Simulator
 from decentral.errors import RunError, UserError
@@ -84,10 +85,10 @@ from decentral.records.run_directory import (
     OUTDATED,
     TRAIN_LOSS,
     Record,
+    first_release,
     is_run,
     locked,
     read_code,
-    runs_of_sweep,
     write_atomically,
 )
 from decentral.records.signals import Interruptible
@@ -236,7 +237,7 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
     with sent_to(outer.say, outer.warn) as verified:
         versions = task_versions.verify(sweep.points, kept_runs, directory)
     _check_one_machine(first_round, unfinished)
-    tasks = _check(unfinished, sweep.compare.pick, runs_of_sweep(directory))
+    tasks = _check(unfinished, sweep.compare.pick, first_release(directory))
     if may_repeat and _has_changed_files(unfinished):  # a task may download into its data folder
         return None
     with locked(directory), sent_to(outer.say, outer.warn) as received:
@@ -289,8 +290,8 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
 
 def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
     """Give `jobs` the defaults of the release that began the sweep in `directory`."""
-    runs = runs_of_sweep(directory)
-    configs = [with_first_defaults(job.point.config, runs) for job in jobs]
+    release = first_release(directory)
+    configs = [with_first_defaults(job.point.config, release) for job in jobs]
     points = [replace(job.point, config=each) for job, each in zip(jobs, configs, strict=True)]
     return [job._replace(point=point) for job, point in zip(jobs, points, strict=True)]
 
@@ -466,11 +467,13 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
     return known[point.reference]
 
 
-def _check(points: Iterable[Point], chosen: PickConfig | None, runs: list[Path]) -> DriverTasks:
+def _check(
+    points: Iterable[Point], chosen: PickConfig | None, release: tuple[int, int] | None
+) -> DriverTasks:
     """Validate the sweep's runs by building each config once, for a single seed.
 
     `chosen` is the `compare.pick` section. UserError is raised if a config is invalid, or if its
-    task cannot provide the metric `chosen.by`. `runs` are those that the sweep has begun.
+    task cannot provide the metric `chosen.by`. `release` has begun the sweep.
 
     Returns:
         The description of each task, for the processes that build it again.
@@ -478,7 +481,9 @@ def _check(points: Iterable[Point], chosen: PickConfig | None, runs: list[Path])
     tasks: DriverTasks = {}
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
-            experiment = prepare(with_first_defaults(point.config, runs))
+            experiment = prepare(with_first_defaults(point.config, release))
+            with muted():  # each run says this itself
+                announce(experiment, resumes=False)
             if chosen is not None:
                 _check_pick_metric(experiment, chosen.by)
             if (key := task_key(point.config)) not in tasks:

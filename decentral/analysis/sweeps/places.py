@@ -8,7 +8,6 @@ import os
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -27,7 +26,7 @@ from decentral.analysis.sweeps.spec import (
     uses_topology,
     without_unused_topology,
 )
-from decentral.config.defaults import null_options, with_earlier_defaults, with_stored_defaults
+from decentral.config.defaults import with_earlier_defaults, with_options, with_stored_defaults
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
@@ -43,7 +42,6 @@ from decentral.records.run_directory import (
     load_stored,
     open_file,
     read_summary,
-    read_version,
     remove,
     write_atomically,
 )
@@ -98,10 +96,6 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
         by_paths = point.identify(str)
         if point.identity not in matched and by_paths in unmatched:
             matched[point.identity] = unmatched.pop(by_paths)
-        if nulls := null_options(point.config):  # earlier releases dropped them
-            bare = replace(point, config=load(point.config, nulls)).identify(data_files.content)
-            if bare in unmatched and read_version(unmatched[bare]) < (0, 16):
-                matched[point.identity] = unmatched.pop(bare)
     outdated = _match_changed_files(sweep.points, unmatched, matched)
     outdated += _match_unused_topology(sweep.points, unmatched, matched)
     earlier = _match_as_written(sweep, directory, unmatched)
@@ -290,6 +284,8 @@ def _planned_config(path: Path, points: Sequence[Point]) -> Config:
         stored = stored.model_copy(update={"on_not_finite": "warn"})
     if "dtype" not in planned.model_fields_set:  # the run takes that of a float64 model
         stored = stored.model_copy(update={"dtype": planned.dtype})
+    if (stored.network.codec_ms, planned.network.codec_ms) == (0, "auto"):  # up to release 0.16
+        stored = with_options(stored, "network", {"codec_ms": "auto"})
     added = changed_keys(options_of(planned), options_of(with_defaults(planned, planned.workers)))
     if not added:
         return stored

@@ -35,6 +35,7 @@ from decentral.compat import clipping
 from decentral.compat.module_paths import with_earlier_paths
 from decentral.compat.sweeps import began_with_old_clipping
 from decentral.config import reading as configs
+from decentral.config.defaults import UPGRADE_KEYS
 from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
 from decentral.config.limits import check_points
@@ -44,10 +45,12 @@ from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.storing import object_keys
 from decentral.config.sweep_keys import lookup, override_sweep
+from decentral.engines.checkpoints.resuming import with_first_defaults
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, applies_to_one_machine
+from decentral.records.run_directory import first_release
 from decentral.tasks.build import build_task
 from decentral.training.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
 from decentral.utils.masking import masked
@@ -258,18 +261,37 @@ def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig
 
 
 def _with_stored_identities(points: list[Point], directory: Path) -> list[Point]:
-    """Give each point the identity of its run in `directory`, if that hashes earlier paths."""
+    """Give each point the form and the identity in which `directory` has its run, if any."""
     stored = {path.name.rpartition("-")[2] for path in directory.glob("points/*-*")}
-    if stored <= {point.identity for point in points}:
+    if not (others := stored - {point.identity for point in points}):
         return points
     content = cache(data_files.content)
+    release = first_release(directory)
     kept = []
     for point in points:
-        earlier = replace(point, has_earlier_paths=True)
-        identity = earlier.identify(content)
-        is_stored = identity in stored and point.identity not in stored
-        kept.append(replace(earlier, identity=identity) if is_stored else point)
+        forms = [] if point.identity in stored else _equal_configs(point.config, release)
+        for config, has_earlier_paths in product(forms, [False, True]):
+            form = replace(point, config=config, has_earlier_paths=has_earlier_paths)
+            if (identity := form.identify(content)) in others:
+                point = replace(form, identity=identity)
+                break
+        kept.append(point)
     return kept
+
+
+def _equal_configs(config: Config, release: tuple[int, int] | None) -> list[Config]:
+    """List the configs that mean the same as `config` in a sweep that a `release` has begun.
+
+    They state, or omit, the values that the defaults of that release give.
+    """
+    complete = with_first_defaults(config, release)
+    forms = [complete]
+    for key in UPGRADE_KEYS:
+        if lookup(complete.model_dump(), key) is not None:
+            omitting = [configs.load(form, {key: configs.REMOVE}) for form in forms]
+            if with_first_defaults(omitting[0], release) == complete:
+                forms += omitting
+    return forms
 
 
 def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:

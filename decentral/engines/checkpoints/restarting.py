@@ -11,8 +11,10 @@ from typing import Any
 
 from decentral.compat import clipping
 from decentral.compat.checkpoints import Origin
+from decentral.config.epochs import period_of
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
+from decentral.config.types import EPOCH
 from decentral.engines.checkpoints import earlier_runs, task_file
 from decentral.engines.checkpoints.checkpoints import (
     DEFAULT_FOLDER,
@@ -64,6 +66,8 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
     derived |= clipping.inherited(config, before.gradient.clip_before_average)
     if ":" in config.task.name and before.task.has_batch_size and not config.task.has_batch_size:
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
+    if period_of(config) == EPOCH:
+        derived["steps_per_epoch"] = before.steps_per_epoch
     check_same_config(before, load(config, derived) if derived else config, {})
     has_same_path = masked(before.checkpoint.path) == masked(config.checkpoint.path)
     could_not_save = "checkpoint_error" in summary

@@ -3,7 +3,7 @@
 import math
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +18,12 @@ from decentral.config.changes import (
     check_changes,
     is_learning_rate,
 )
-from decentral.config.defaults import null_options, with_earlier_defaults, with_stored_defaults
+from decentral.config.defaults import (
+    null_options,
+    with_earlier_defaults,
+    with_implied_options,
+    with_stored_defaults,
+)
 from decentral.config.epochs import (
     lacks_epoch,
     schedule_length,
@@ -309,15 +314,16 @@ def _resumed_from(
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
 
 
-def with_first_defaults(config: Config, runs: Iterable[Path]) -> Config:
-    """Return `config` with the defaults of the earliest release that wrote one of the `runs`."""
-    release = min(map(run_directory.read_version, runs), default=None)
-    if release is None or release >= (0, 16):
+def with_first_defaults(config: Config, release: tuple[int, int] | None) -> Config:
+    """Return `config` with the defaults of the `release` that began its run or sweep, if any."""
+    if release is None or release >= (0, 17):
         return config
-    changes = null_options(config) | (earlier_links(config) if release < (0, 15) else {})
-    if ":" in config.task.name and config.optimizer.train_loss_module is None:
-        changes["optimizer.train_loss_module"] = True
-    config = with_earlier_defaults(config, release)
+    changes = earlier_links(config) if release < (0, 15) else {}
+    if release < (0, 16):
+        changes |= null_options(config)
+        if ":" in config.task.name and config.optimizer.train_loss_module is None:
+            changes["optimizer.train_loss_module"] = True
+    config = with_implied_options(with_earlier_defaults(config, release))
     return load(config, changes) if changes else config
 
 
@@ -589,7 +595,7 @@ def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]
 def _check_same_keys(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
     old, new = (
         data_files.replace(
-            to_json(config, exclude={*MAY_CHANGE, "scale_lr"}),
+            to_json(with_implied_options(config), exclude={*MAY_CHANGE, "scale_lr"}),
             lambda path: same_files.get(path, path),
         )
         # Each process has saved its own shard of the model.

@@ -11,12 +11,14 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.selection import participation_of
 from decentral.config.options import call
-from decentral.config.schema import Config, NetworkConfig
+from decentral.config.schema import CODEC_SHARE, Config, NetworkConfig
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.clock.jitter import JITTERS, Variation
 from decentral.errors import UserError
 from decentral.network.averaging.overlap import MAX_DELAY
+from decentral.network.codecs.compression import BFloat16, Identity
 from decentral.network.codecs.encoding import count_pieces
+from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.facts import warn_of_unknown_columns
@@ -65,6 +67,7 @@ def clock_options(
         "cluster": cluster if network.file is not None else None,
         "compute_scale": compute_scale(cluster, config.workers),
         "codec_s": _codec_s(config, algorithm),
+        "codec_in_steps": network.codec_ms == "auto",
     }
 
 
@@ -78,8 +81,15 @@ def unused_all_reduce(config: Config, algorithm: Algorithm) -> str | None:
 
 
 def _codec_s(config: Config, algorithm: Algorithm) -> dict[str, float]:
-    """Divide `network.codec_ms` among the encoded exchanges of one average, by their kind."""
-    seconds, rule = config.network.codec_ms * 1e-3, algorithm.rule
+    """Divide `network.codec_ms` among the encoded exchanges of one average, by their kind.
+
+    The values are seconds, or steps for the default.
+    """
+    given, rule = config.network.codec_ms, algorithm.rule
+    is_cast = isinstance(algorithm.codec, BFloat16 | Identity)
+    if given == "auto" and (config.over or is_cast or algorithm.quantized_bits == BFLOAT16_BITS):
+        return {}
+    seconds = CODEC_SHARE if given == "auto" else given * 1e-3
     if seconds and config.over is not None:
         raise UserError("is not simulated with a bucket (over); remove it", "network.codec_ms")
     if isinstance(rule, OuterSteps) and rule.wire is not None:
@@ -114,8 +124,10 @@ def has_network(config: Config) -> bool:
     """Return whether the user has described a network, in `network` or in the topology's file."""
     given = config.network.model_fields_set
     # A stored config has all keys, so only a value other than the default shows a choice there.
+    # Up to release 0.16, the default of `codec_ms` was 0.
     is_stored = given >= NetworkConfig().model_dump(exclude_none=True).keys()
-    if config.network.model_dump(exclude_defaults=True) or (given and not is_stored):
+    chosen = config.network.model_dump(exclude_defaults=True)
+    if chosen not in ({}, {"codec_ms": 0}) or (given and not is_stored):
         return True
     file = config.topology and config.topology.file
     return file is not None and describes_network(file)

@@ -34,6 +34,7 @@ from decentral.errors import UserError
 from decentral.topology import Topology
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.model.gradient_buckets import split_buckets
+from decentral.utils.imports import can_reconfigure_nccl
 from decentral.utils.messages import say
 
 
@@ -138,7 +139,9 @@ class Startup:
         if options.peer_backend != "gloo":
             return
         advice = ""
-        if options.cpu_workers:
+        if not can_reconfigure_nccl():
+            reason = "this version of torch lacks ReconfigureOptions, which workers need for NCCL"
+        elif options.cpu_workers:
             reason = "some workers have no GPU"
         elif options.processes_per_worker > 1:
             reason = "workers have several processes"

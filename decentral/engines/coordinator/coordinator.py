@@ -8,6 +8,7 @@ simulated clock. `Membership` handles workers that fail or join. Where the plan 
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -27,6 +28,7 @@ from decentral.engines.coordinator.simulated_time import clock_of, queue_of, ste
 from decentral.engines.coordinator.training_time import TrainingTime
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
+from decentral.errors import EvaluationInterrupted
 from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.records.time_split import TimeSplit
@@ -276,7 +278,8 @@ class Coordinator:
         """
         record = self._recorder.initial_record()
         if self.config.evaluation_interval is not None:
-            self.evaluator.evaluate(0, record)
+            with suppress(EvaluationInterrupted):  # the run stops after its first segment
+                self.evaluator.evaluate(0, record)
             if TRAIN_LOSS in record:
                 record["loss"] = record[TRAIN_LOSS]
         per_worker = self.evaluator.worker_metrics

@@ -34,6 +34,7 @@ class Evaluator:
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         error: Why the last evaluation has failed, or None.
         metric_error: Why a metric of the final averaged model is NaN, or None.
+        wants_stop: Returns whether the run has been asked to stop.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class Evaluator:
         self.worker_metrics: dict[str, Any] | None = None
         self.error: str | None = None
         self.metric_error: str | None = None
+        self.wants_stop: Callable[[], bool] = lambda: False
         self._experiment = experiment
         self._engine = engine
         self._progress = progress
@@ -70,7 +72,8 @@ class Evaluator:
         fails is NaN. It sets `metric_error` for the final averaged model.
 
         Raises:
-            EvaluationInterrupted: If a stop is requested, after at least `grace_s` seconds.
+            EvaluationInterrupted: If a stop is requested, after at least `grace_s` seconds, or if
+                the evaluation fails after that request.
             OwnEvaluationError: If the task's `evaluate` fails before the last step.
         """
         is_last_step = self._progress.is_finished(step)
@@ -87,6 +90,9 @@ class Evaluator:
         except EvaluationInterrupted:
             raise
         except Exception as error:
+            # The signal that stops a run also ends the processes of the user's loaders.
+            if self.wants_stop() and not isinstance(error, WorkerError):
+                raise EvaluationInterrupted from error
             stops_training = isinstance(error, WorkerError | OwnEvaluationError)
             if step == 0 or (stops_training and not is_last_step):
                 raise

@@ -3,6 +3,7 @@
 from decentral.engines.experiment import Experiment
 from decentral.records.directions import Directions, metric_of
 from decentral.records.run_directory import EMA
+from decentral.training.optim.plateau import PLATEAU
 from decentral.utils.messages import say
 from decentral.utils.units import first_few
 
@@ -27,7 +28,10 @@ def announce_directions(experiment: Experiment) -> None:
 
 
 def _declared(experiment: Experiment) -> dict[str, bool]:
-    """Return the directions in the config, else in `higher_is_better`, else in a resumed run."""
+    """Return the directions in the config, else in `higher_is_better`, else in a resumed run.
+
+    The `mode` of the schedule `plateau` gives the direction of its metric if none of these does.
+    """
     plan, record = experiment.evaluation, experiment.config.record
     declared = {n: higher for n, higher in experiment.stored_directions.items() if n in plan.names}
     declared |= {"loss": False, "accuracy": True}
@@ -35,6 +39,9 @@ def _declared(experiment: Experiment) -> dict[str, bool]:
         higher = getattr(experiment.task.all_metrics[name], "higher_is_better", None)
         if higher is not None:
             declared |= dict.fromkeys(plan.expanded([name]), bool(higher))
+    schedule = experiment.config.lr_schedule
+    if schedule and schedule.name == PLATEAU and (mode := schedule.options.get("mode")):
+        declared.setdefault(metric_of(record.metric_for_best_model or "loss"), mode == "max")
     given = record.greater_is_better
     if isinstance(given, bool):
         given = {record.metric_for_best_model or "": given}

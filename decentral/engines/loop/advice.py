@@ -1,6 +1,7 @@
 """Tells the user about the task and the settings before a run trains. runner.py calls it.
 
-Nothing here changes a run. waiting_advice.py has the advice that depends on measured times.
+Nothing here changes a run, but a new run is refused if its schedule is ambiguous.
+waiting_advice.py has the advice that depends on measured times.
 """
 
 import torch
@@ -13,6 +14,7 @@ from decentral.engines.checkpoints import task_file
 from decentral.engines.clock.options import unused_all_reduce
 from decentral.engines.evaluation.directions import announce_directions
 from decentral.engines.experiment import Experiment
+from decentral.engines.loop.plateau_watch import check_plateau_metric
 from decentral.tasks.task import loaders_of, model_and_loss, order_of
 from decentral.training.ddp_recipe import unconverted_note
 from decentral.training.model.sync_batch_norm import trains_sync_batch_norm
@@ -28,6 +30,8 @@ from decentral.utils.messages import say, warn
 
 def announce(experiment: Experiment, resumes: bool) -> None:
     """Tell the user what to know before a run starts or, if it `resumes`, continues."""
+    if not resumes:
+        check_plateau_metric(experiment)
     _about_training(experiment, resumes)
     _about_method(experiment)
     if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
@@ -36,7 +40,8 @@ def announce(experiment: Experiment, resumes: bool) -> None:
 
 def announce_evaluation(experiment: Experiment) -> None:
     """Tell the user what the trial of the task has found."""
-    for note in experiment.evaluation.notes:
+    is_wanted = experiment.task.evaluate is None or experiment.evaluation_data.held_out
+    for note in experiment.evaluation.notes if is_wanted else ():
         say(note)
     for warning in experiment.evaluation.warnings:
         warn(warning)

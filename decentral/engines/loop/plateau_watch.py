@@ -7,7 +7,7 @@ from functools import partial
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from decentral.engines.evaluation.criterion import criterion_of
+from decentral.engines.evaluation.criterion import KEY, criterion_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.records.run_directory import TRAIN_LOSS, Record
@@ -31,7 +31,7 @@ class PlateauWatch:
         options = config.lr_schedule.options
         self._warmup_steps = timing_of(options, config.steps, config.steps_per_epoch).warmup_steps
         plateau = Plateau(None, **{key: options[key] for key in options.keys() - COMMON})
-        criterion = criterion_of(experiment)
+        criterion = None if plateau.monitor else criterion_of(experiment)
         self._columns = LOSSES if criterion is None else (criterion.metric,)
         mode = "max" if criterion and criterion.greater_is_better else "min"
         if plateau.mode not in (None, mode):
@@ -73,3 +73,18 @@ def plateau_watch(experiment: Experiment, records: Iterable[Record]) -> PlateauW
     """Return the watch of a run with the earlier `records`, or None if it has another schedule."""
     schedule = experiment.config.lr_schedule
     return PlateauWatch(experiment, records) if schedule and schedule.name == PLATEAU else None
+
+
+def check_plateau_metric(experiment: Experiment) -> None:
+    """Raise UserError if `plateau` may follow either the training loss or the task's `evaluate`."""
+    config, schedule = experiment.config, experiment.config.lr_schedule
+    if schedule is None or schedule.name != PLATEAU or "monitor" in schedule.options:
+        return
+    is_open = config.record.metric_for_best_model is None
+    if is_open and experiment.task.evaluate and not experiment.evaluation_data.held_out:
+        raise UserError(
+            "lr_schedule=plateau needs the name of the number of `evaluate` that it follows; set"
+            " it, with lr_schedule.mode=min or max. To follow the training loss instead, set"
+            " lr_schedule.monitor=loss",
+            KEY,
+        )

@@ -20,6 +20,7 @@ from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.engines.simulator.pass_sizes import storage_bytes
 from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch
+from decentral.tasks.task import using_variables
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import lower_precision
 from decentral.training.model.module_pass import PassResults, loss_and_parts
@@ -90,7 +91,8 @@ class StackedPass:
         found: Mapping[str, Tensor | None] = {}
         if differentiates and (total.requires_grad or not model.paused):
             leaves = {name: leaf for name, leaf in parameters.items() if leaf.requires_grad}
-            results = torch.autograd.grad(total, [*leaves.values()], allow_unused=True)
+            with using_variables(model.module):
+                results = torch.autograd.grad(total, [*leaves.values()], allow_unused=True)
             found = dict(zip(leaves, results, strict=True))
         gradients, unused = [], []
         for index, (name, leaf) in enumerate(parameters.items() if differentiates else ()):

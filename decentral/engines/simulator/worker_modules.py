@@ -10,6 +10,7 @@ from decentral.engines.simulator.fast.background_passes import MAX_THREADS, Back
 from decentral.inspection.snapshot import Snapshot
 from decentral.tasks import Task
 from decentral.tasks.task import Metric
+from decentral.tasks.user_objects import VARIABLES
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
     not_finite_names,
@@ -39,8 +40,9 @@ class WorkerModules:
     The modules share the tensors that are overwritten before each pass, so they need little memory.
     With background passes there are several sets of these tensors, called lanes.
 
-    The modules also share a frozen base that is too large to copy for all `workers`, unless the
-    model `has_state`. `ModulePass` describes `counts_targets`.
+    The modules also share frozen parameters and the tensors in outer variables, if these are too
+    large to copy for all `workers`, unless the model `has_state`. `ModulePass` describes
+    `counts_targets`.
 
     Attributes:
         base: The untrained tensors that the workers share, by path.
@@ -60,7 +62,11 @@ class WorkerModules:
         untrained = untrained_tensors(*self._with_loss(model))
         small = without_large_base(untrained, model.module, workers)
         frozen = {} if has_state else untrained
-        base = {n: t for n, t in frozen.items() if n not in small and isinstance(t, nn.Parameter)}
+        base = {
+            name: tensor
+            for name, tensor in frozen.items()
+            if name not in small and (isinstance(tensor, nn.Parameter) or VARIABLES in name)
+        }
         count = MAX_THREADS if model.has_background_passes else 0
         lanes = [model.copy(base.values()) for _ in range(count)]
         self._lanes = [

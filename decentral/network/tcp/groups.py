@@ -11,7 +11,6 @@ from weakref import WeakSet, finalize
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import ReconfigureOptions
 
 from decentral.network.tcp import pipelined
 from decentral.network.tcp.gloo_sockets import OwnSockets
@@ -122,7 +121,7 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
 
 def _reconfigure(nccl: Any, uuid: int, handles: list[str]) -> None:
     """Replace the communicator of the backend `nccl` by one of the processes with `handles`."""
-    options: Any = ReconfigureOptions()
+    options: Any = dist.distributed_c10d.ReconfigureOptions()  # experimental
     options.uuid = uuid
     options.handles = handles
     nccl.reconfigure(options)

@@ -82,6 +82,7 @@ class Reader:
         self._is_stream = isinstance(data, Stream)
         self._is_compared = in_memory(data)  # tensors run none of the user's code
         self._prefetched: _Prefetcher | None = None
+        self._epochs: set[int] = set()  # of the latest batches, if the data need to know them
         self._next = 0  # the step whose batch the processes return next
 
     def __call__(self, step: int) -> Batch:
@@ -94,8 +95,14 @@ class Reader:
             )
         if not self.processes or step < self._next:
             return self._read_here(step)
-        if (epochs_at := self._sampler.epochs_at) is not None:  # evaluations read in this process
-            begin_epoch(self._data, int(epochs_at(step)[-1]), self._sampler.run_seed)
+        # A data set may keep its epoch in shared memory, so processes read one epoch at a time.
+        if (epochs := _epochs_at(self._sampler, step)) != self._epochs:
+            self._prefetched = None  # this ends the processes
+            self._epochs = epochs
+        if len(epochs) > 1:
+            return self._read_here(step)
+        for epoch in epochs:  # evaluations read in this process
+            begin_epoch(self._data, epoch, self._sampler.run_seed)
         try:
             return self._take_prefetched(step)
         except Exception as error:
@@ -133,7 +140,7 @@ class Reader:
             self._before_fork()
             # The open iterators of a stream may depend on this process.
             data = copy.copy(self._data) if self._is_stream else self._data
-            read_step = partial(_read_step, data, self._sampler)
+            read_step = partial(_read_within, self._epochs, data, self._sampler)
             self._prefetched = _Prefetcher(read_step, step, self.processes, self._pin)
         else:  # new processes would read a stream from its start
             for _ in range(self._next, step):
@@ -162,6 +169,15 @@ class Reader:
         with suppress(Exception):  # if the data are at fault, the reader fails too
             return [*tensors_in(self._read_afresh(step))]
         return None
+
+
+def _epochs_at(sampler: Sampler, step: int) -> set[int]:
+    return set() if sampler.epochs_at is None else {*sampler.epochs_at(step).tolist()}
+
+
+def _read_within(epochs: set[int], data: Data, sampler: Sampler, step: int) -> Batch:
+    """Read the batches of `step`, or nothing if they belong to other `epochs`."""
+    return _read_step(data, sampler, step) if _epochs_at(sampler, step) == epochs else ()
 
 
 def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:

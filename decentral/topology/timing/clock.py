@@ -59,6 +59,7 @@ class Clock:
         participation: Selects the workers that train in a round. They average together with one
             idle worker, which stands for the server.
         codec_s: Seconds of encoding and decoding after each exchange, by `Event.kind`.
+        codec_in_steps: Whether `codec_s` is in multiples of the median `compute_s` instead.
         has_tcp_window: False removes TCP's limit on the throughput, to find out what it costs.
 
     Attributes:
@@ -88,6 +89,7 @@ class Clock:
         faults: Faults | None = None,
         participation: Participation | None = None,
         codec_s: Mapping[str, float] | None = None,
+        codec_in_steps: bool = False,
         has_tcp_window: bool = True,
     ):
         self.now = np.zeros(len(compute_s))
@@ -105,6 +107,7 @@ class Clock:
         self._free: np.ndarray | float = 0.0  # when the link is free for a delayed exchange
         self._on_wire = 1 + overhead  # bytes on the wire for a byte of a message
         self._codec_s = codec_s or {}
+        self._codec_unit = np.median(compute_s) if codec_in_steps else 1.0
         self._busy: dict[Hashable, float] = {}  # until when gossip occupies shared cards and cables
         # When the first exchange of each recent step began, for those that travel beside it.
         self._first_began: dict[int, np.ndarray] = {}
@@ -316,7 +319,7 @@ class Clock:
             self._add_to_timeline(event, "wait", now, shown, waits_for=peer)
             self._add_to_timeline(event, kind, shown, self.now)
         if not event.beside and (codec_s := self._codec_s.get(event.kind)):
-            now, self.now = self.now, self.now + codec_s * self._is_member
+            now, self.now = self.now, self.now + codec_s * self._codec_unit * self._is_member
             self._add_to_timeline(event, "compute", now, self.now)
 
     def _departures(self, event: Event) -> list[tuple[np.ndarray, int]]:

@@ -20,7 +20,7 @@ from decentral.compat.workers import with_current_paths
 from decentral.inspection.snapshot import Snapshot
 from decentral.network.checksums import digest
 from decentral.network.comm import all_finite
-from decentral.tasks.task import OWN_FUNCTIONS
+from decentral.tasks.task import OWN_FUNCTIONS, functions_of
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import (
     load_unsaved_buffers,
@@ -29,7 +29,6 @@ from decentral.training.model.flat_model import (
     unsaved_buffers,
 )
 from decentral.training.model.module_copies import is_expanded
-from decentral.training.model.user_objects import functions_of
 
 # `without_large_base` keeps untrained tensors, such as moving averages, up to MAX_COPIES times the
 # size of the trained parameters, plus one of the limits in bytes.

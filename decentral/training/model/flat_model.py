@@ -14,12 +14,11 @@ from torch.func import functional_call
 
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import map_leaves, moved
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.task import functions_of, model_and_loss
 from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.model.function_devices import move_function_
 from decentral.training.model.modes import start_training
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
-from decentral.training.model.user_objects import functions_of
 from decentral.utils.dtypes import by_dtype
 from decentral.utils.states import copy_to_host
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from decentral.errors import UserError, first_line
 from decentral.inspection.closures import Rebinder
 from decentral.inspection.snapshot import Snapshot
-from decentral.training.model.user_objects import functions_of
+from decentral.tasks.task import functions_of
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:

@@ -12,6 +12,7 @@ from decentral.errors import UserError
 from decentral.tasks import Task
 from decentral.tasks.metrics import loss_parts, trained_loss
 from decentral.tasks.target_counts import loss_and_count
+from decentral.tasks.task import using_variables
 from decentral.training.model.buffer_caches import BufferCaches
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import lower_precision
@@ -95,9 +96,10 @@ class ModulePass:
 
     @contextmanager
     def freezing(self) -> Iterator[None]:
-        """Freeze the paused parameters in the context, and those that earlier passes left frozen.
+        """Enclose forward and backward passes, which get the worker's outer variables.
 
-        Outside of passes, `requires_grad` identifies the trained parameters.
+        The paused parameters are frozen in the context, and so are those that earlier passes left
+        frozen. Outside of passes, `requires_grad` identifies the trained parameters.
         """
         paused = set()
         if self.model.paused:
@@ -106,7 +108,8 @@ class ModulePass:
         for k in paused | self._frozen:
             self.parameters[k].requires_grad_(False)
         try:
-            yield
+            with using_variables(self.model.module):
+                yield
         finally:
             frozen = {k for k, each in enumerate(self.parameters) if not each.requires_grad}
             self._frozen = frozen - paused

@@ -1,7 +1,8 @@
 """Gives each copy of the model its own loss and hooks, so that training changes no user's object.
 
 These functions move into an attribute of the model, where `Task.compute` finds them. So do the
-metrics that refer to the model, the loss or a hook. shared_parts.py finds what the copies share.
+metrics that refer to the model, the loss or a hook, and the values of their global and closure
+variables. shared_parts.py finds what the copies share.
 """
 
 import copy
@@ -18,12 +19,13 @@ from decentral.inspection.object_walk import walk
 from decentral.tasks import fetch
 from decentral.tasks.compiled import original
 from decentral.tasks.task import OWN_FUNCTIONS, Metric, Task, is_stateful
+from decentral.tasks.user_objects import VARIABLES, OwnFunctions, UserObjects
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.function_devices import has_tensors_to_move, moves_on_worker
 from decentral.training.model.module_copies import copy_module, copy_with_memo, hooks_of
+from decentral.training.model.own_variables import own_variables
 from decentral.training.model.shared_parts import data_parts, uncopyable_parts
-from decentral.training.model.user_objects import OwnFunctions, UserObjects
 
 
 def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
@@ -38,13 +40,15 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
         if any(hooks_of(parameter)):  # a new object, so that its hooks refer to the copied model
             memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
     copied = memo[id(task.model)] = copy_with_memo(model, memo)  # `task.model` may be compiled
-    functions = _functions_to_copy(task, memo)
-    shared = data_parts(task, functions.values(), memo)
-    shared += uncopyable_parts(functions.values(), memo | {id(part): part for part in shared})
-    parts = [*walk(functions.values(), {*memo, *map(id, shared)})]
+    places, variables = own_variables(task, Rebinder(memo))
+    functions = _functions_to_copy(task, memo, bool(variables))
+    roots = [*functions.values(), variables]
+    shared = data_parts(task, roots, memo)
+    shared += uncopyable_parts(roots, memo | {id(part): part for part in shared})
+    parts = [*walk(roots, {*memo, *map(id, shared)})]
     memo |= {id(p): p for p in parts if isinstance(p, nn.Parameter) and not p.requires_grad}
-    own = _add_functions(copied, UserObjects(functions, shared), memo)
-    are_same = all(own[name] is functions[name] for name in own)
+    own = _add_functions(copied, UserObjects(functions, shared, places), variables, memo)
+    are_same = not variables and all(own[name] is functions[name] for name in own)
     if are_same and not (task.hooks or any(map(Rebinder(memo).parts_reached_by, own.values()))):
         return task  # plain functions without references to the model need no copies
     task = copy.copy(task)
@@ -57,13 +61,13 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     return task
 
 
-def _functions_to_copy(task: Task, memo: dict[int, Any]) -> dict[str, Any]:
+def _functions_to_copy(task: Task, memo: dict[int, Any], has_variables: bool) -> dict[str, Any]:
     """Return the user's functions by name. `memo` is that of a copy of the model."""
     functions: dict[str, Any] = {"loss": task.loss}
     rebinder = Rebinder({id(part): part for part in walk([task.loss, *task.hooks.values()])} | memo)
     for name, metric in task.all_metrics.items():
-        takes_model = name in task.take_model
-        if not is_stateful(metric) and (takes_model or rebinder.parts_reached_by(metric)):
+        may_refer = has_variables or name in task.take_model
+        if not is_stateful(metric) and (may_refer or rebinder.parts_reached_by(metric)):
             functions[name] = metric
     for name, hook in task.hooks.items():
         functions[name] = hook
@@ -72,13 +76,19 @@ def _functions_to_copy(task: Task, memo: dict[int, Any]) -> dict[str, Any]:
     return functions
 
 
-def _add_functions(model: nn.Module, originals: UserObjects, memo: dict[int, Any]) -> OwnFunctions:
-    """Give `model`, which was copied with `memo`, its own copies of the functions. Return them."""
+def _add_functions(
+    model: nn.Module, originals: UserObjects, variables: dict[str, Any], memo: dict[int, Any]
+) -> OwnFunctions:
+    """Give `model`, which was copied with `memo`, its copies of the functions and `variables`."""
     holder = nn.Module()
     vars(holder)[OWN_FUNCTIONS] = dict(originals.functions)
+    # `Rebinder` would make its own copy of a container with parts of the model.
+    vars(holder)[VARIABLES] = [*filter(Rebinder(memo).parts_reached_by, variables.values())]
     originals.share_in(memo)
     own = vars(model)[OWN_FUNCTIONS] = OwnFunctions(originals)
     own.update(vars(copy_with_memo(holder, memo))[OWN_FUNCTIONS])
+    if variables:  # last, so that the functions still name the user's variables
+        own[VARIABLES] = copy.deepcopy(variables, memo)
     return own
 
 

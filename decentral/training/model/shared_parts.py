@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
 
 from decentral.inspection.object_walk import walk
 from decentral.inspection.snapshot import MAX_BYTES, is_library_class
@@ -23,7 +24,7 @@ _HOLDERS = (dict, list, tuple, MethodType, partial, Namespace, nn.Module)
 
 
 def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> list[Any]:
-    """Return the parts of `roots` that are data sets of `task`, or large and hold its samples.
+    """Return the parts of `roots` that are data sets or loaders, or large and hold `task`'s data.
 
     `copied` has the ids of the objects that belong to the model.
     """
@@ -37,22 +38,23 @@ def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> lis
     samples = [*filter(_is_large, parts.values())]
     memories = {_memory(part) for part in walk(data if samples else ()) if _is_large(part)}
     held = [each for each in data if id(each) in parts]
+    held += [part for part in parts.values() if isinstance(part, Dataset | DataLoader)]
     return held + [part for part in samples if _memory(part) in memories]
 
 
 def uncopyable_parts(roots: Iterable[Any], memo: dict[int, Any]) -> list[Any]:
     """Return the objects of libraries in `roots` that `copy.deepcopy` rejects, given `memo`."""
     found = []
-    for part in walk(roots, memo, _is_holder):
+    for part in walk(roots, memo, is_holder):
         try:
-            if not _is_holder(part):
+            if not is_holder(part):
                 copy.deepcopy(part, memo | {id(memo): []})
         except Exception:  # `__reduce_ex__` and `__deepcopy__` may raise anything
             found.append(part)
     return found
 
 
-def _is_holder(obj: Any) -> bool:
+def is_holder(obj: Any) -> bool:
     """Return whether `obj` only holds what the user has put in, unlike a library's object."""
     return isinstance(obj, _HOLDERS) or not is_library_class(type(obj))
 

@@ -486,6 +486,15 @@ def lr_schedule(
     return make
 
 
+def innermost(schedule: Any) -> Any:
+    """Return torch's or the user's scheduler within a result of `lr_schedule`."""
+    while isinstance(
+        schedule, OwnSchedule | OwnWarmUp | Stretched | Extensible | PerEpoch | WarmUp
+    ):
+        schedule = schedule._schedule
+    return schedule
+
+
 def _peaks(max_lr: float | list[float], lrs: Sequence[float]) -> dict[float, float]:
     """Map each configured learning rate to its peak in a one-cycle schedule."""
     given: list[float] = max_lr if isinstance(max_lr, list) else [max_lr]

@@ -77,19 +77,19 @@ class OwnSchedule:
     def _start(self) -> None:
         try:
             with self._reordered():
-                self._scheduler = self._create()
+                self._schedule = self._create()
         except Exception as error:
             raise UserError(f"fails: {error_with_line(error)}", KEY) from None
-        if isinstance(self._scheduler, ReduceLROnPlateau):
+        if isinstance(self._schedule, ReduceLROnPlateau):
             raise UserError("ReduceLROnPlateau needs the run's metric; set plateau instead", KEY)
-        if getattr(self._scheduler, "optimizer", None) is not self._optimizer:
-            got = f"{self._scheduler!r:.80}"
+        if getattr(self._schedule, "optimizer", None) is not self._optimizer:
+            got = f"{self._schedule!r:.80}"
             raise UserError(f"must return a scheduler of its argument, {EXAMPLE}; got {got}", KEY)
         self.last_epoch = 0
 
     def step(self) -> None:
         with self._reordered():
-            self._scheduler.step()
+            self._schedule.step()
         self.last_epoch += 1
 
     def state_dict(self) -> dict[str, Any]:

@@ -18,7 +18,8 @@ PLATEAU = "plateau"
 class Plateau:
     """Multiplies the rate by `factor` whenever a metric stops improving, as ReduceLROnPlateau does.
 
-    Its arguments are torch's. By default, `mode` follows the direction of the metric.
+    Its arguments are torch's. By default, `mode` follows the direction of the metric. `monitor`
+    confirms that the loss counts, although the task has only its own `evaluate`.
     """
 
     optimizer: torch.optim.Optimizer | None
@@ -30,6 +31,7 @@ class Plateau:
     cooldown: Count = 0
     min_lr: NonNegative = 0.0
     eps: NonNegative = 1e-8
+    monitor: Literal["loss"] | None = None
 
     def reduced(self, lr: float, times: int) -> float:
         """Return the rate of a parameter group with initial rate `lr` after `times` plateaus."""

@@ -1,6 +1,7 @@
 """Computes a run's learning rates before its first step, to show them and to find mistakes."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,6 +14,7 @@ from decentral.training.optim.lr_schedules import (
     Timing,
     check_schedule,
     early_end,
+    innermost,
     timing_of,
 )
 from decentral.training.optim.optimizers import MakeOptimizer
@@ -52,13 +54,16 @@ def preview(
     name = config.lr_schedule.name
     options = without_own_warmup(name, config.lr_schedule.options)
     timing = timing_of(options, config.steps, config.steps_per_epoch)
+    scheduler = innermost(make(make_optimizer([torch.zeros(1)])))
+    mistakes = [*_signs_of_epochs(config, scheduler, rates, timing)]
     if not resumes:
         _check_new_run(config, make, make_optimizer, rates, timing)
+        _check_unit(config, scheduler, mistakes)
     say(_description(config, rates, timing.warmup_steps))
     if ":" in name:
         _describe_groups(make_optimizer([torch.zeros(1)]), config.optimizer.lrs)
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
-    for mistake in _mistakes(config, rates, timing):
+    for mistake in (*_missed_milestones(config, timing), *mistakes):
         warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
 
 
@@ -128,17 +133,49 @@ def _moment(config: Config, step: int) -> str:
     return f"after epoch {step / epoch:.4g}" if epoch else f"after step {step:,}"
 
 
-def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str]:
-    """Yield the signs that the schedule was written for another unit or another length."""
+def _check_unit(config: Config, scheduler: Any, signs: list[str]) -> None:
+    """Raise UserError if a run counts epochs, and a schedule without a unit may do so too."""
     assert config.lr_schedule is not None
-    options, length = config.lr_schedule.options, timing.length
-    if not schedules_epochs(config):
-        length = options.get("stretched_from", length)
+    if (
+        config.epochs is None
+        or config.steps_per_epoch == 1
+        or "interval" in config.lr_schedule.options
+    ):
+        return
+    counts = [vars(scheduler).get(name, 0) for name in ("step_size", "T_0", "T_max")]
+    largest = max(*counts, *vars(scheduler).get("milestones", ()))
+    if 0 < largest <= config.epochs:
+        signs = [*signs, f"its longest interval would be {largest} of {config.steps:,} steps"]
+    if signs:
+        raise UserError(
+            f"is required, because the schedule may be written in epochs. In steps, {signs[0]}."
+            " Set it to epoch or step",
+            "lr_schedule.interval",
+        )
+
+
+def _length(config: Config, timing: Timing) -> int:
+    """Return the number of intervals for which the schedule is written, after its warm-up."""
+    assert config.lr_schedule is not None
+    options = {} if schedules_epochs(config) else config.lr_schedule.options
+    return options.get("stretched_from", timing.length)
+
+
+def _missed_milestones(config: Config, timing: Timing) -> Iterator[str]:
+    """Yield a warning if the run does not reach a milestone of its schedule."""
+    assert config.lr_schedule is not None
+    options, length = config.lr_schedule.options, _length(config, timing)
     milestones = [options["step_size"]] if "step_size" in options else options.get("milestones", ())
     whole = [each for each in milestones if isinstance(each, int | float) and not each % 1]
     if missed := [each for each in milestones if each not in whole or not 0 <= each < length]:
         yield f"the learning rate never drops at {missed}: milestones must be integers < {length}"
-    if isinstance(period := options.get("T_max"), int) and period < length - 1:
+
+
+def _signs_of_epochs(
+    config: Config, scheduler: Any, rates: np.ndarray, timing: Timing
+) -> Iterator[str]:
+    """Yield the signs that torch's or the user's `scheduler` was written for a longer unit."""
+    if (period := vars(scheduler).get("T_max")) and period < _length(config, timing) - 1:
         yield f"the learning rate rises again after T_max={period}"
     for fraction, share in VANISHED:
         tail = int((rates[::-1] >= fraction * rates.max()).argmax())

@@ -8,6 +8,7 @@ numbers unchanged. The first parameter therefore also stores numbers, from which
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partialmethod
 from itertools import chain
 from operator import itemgetter
@@ -207,6 +208,16 @@ def save_copies_from_first_rank() -> None:
     """
     create = partialmethod(DefaultSavePlanner.__init__, dedup_save_to_lowest_rank=True)
     set_existing(DefaultSavePlanner, __init__=create)
+    # The process of `async_save` lacks that change, so it needs a planner from this process.
+    with suppress(ImportError):
+        from torch.distributed.checkpoint._async_process_executor import _AsyncCheckpointProcess
+
+        save = _AsyncCheckpointProcess.save
+
+        def with_planner(*arguments: Any, planner: Any = None, **options: Any) -> Any:
+            return save(*arguments, planner=planner or DefaultSavePlanner(), **options)
+
+        set_existing(_AsyncCheckpointProcess, save=with_planner)
 
 
 def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel) -> None:

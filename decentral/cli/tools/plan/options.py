@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
+from decentral.config.schema import CODEC_SHARE
 from decentral.config.wording import broken_rules
 from decentral.errors import UserError
 
@@ -18,8 +19,6 @@ METHODS = (
     "diloco",
     "choco_sgd",
 )
-# Codec time per average, in steps: 48 of 400 ms for the transformer of benchmarks/networks.
-CODEC_SHARE = 0.12
 
 
 def _parse_epochs(value: Any) -> Any:

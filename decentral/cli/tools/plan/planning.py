@@ -201,7 +201,7 @@ def _plan(options: PlanOptions) -> Plan:
         scale = 1.0
     cluster = Cluster.build(options, size)
     codec_s = options.codec_s(cluster.compute_s)
-    base["network"] = cluster.section | ({"codec_ms": codec_s * 1e3} if codec_s else {})
+    base["network"] = cluster.section | {"codec_ms": codec_s * 1e3}
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     if options.ddp_overlap:
         considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]

@@ -135,6 +135,9 @@ class ProcessActor:
         others = map(str, range(place.processes))
         use_interface_of(address, lambda: all(nodes.get(p).decode() == address for p in others))
         uses_nccl = self.device == "cuda" and place.allows_nccl
+        # Torch's `reconfigure` asks for a nonblocking communicator. NCCL 2.32 uses freed memory if
+        # that is revoked while it connects to a dead peer (NVIDIA/nccl 2251).
+        os.environ["NCCL_COMM_BLOCKING"] = "1"
         if self.has_nccl_group:
             # After an error, torch must end the process without aborting NCCL first. An abort lets
             # the step continue with memory that never arrived, and send that to other workers.

@@ -31,9 +31,9 @@ ON_ALL_NODES = (
 )
 NO_KERNEL = "no kernel image is available"  # CUDA's error for code that was built for other GPUs
 GET_KERNELS = (
-    "install a build of torch, and of any CUDA extension, that supports this GPU. For an older GPU"
-    " such as a P100 or V100: pip install --force-reinstall torch --index-url"
-    " https://download.pytorch.org/whl/cu126. A recent GPU requires a build for a newer CUDA"
+    "install a build of torch, and of any CUDA extension, that supports this GPU. Torch's own"
+    " builds require Turing (T4, RTX 20) or newer, and driver 580. A recent GPU may require a"
+    " build for a newer CUDA"
 )
 # Ray raises these if a process has exited, or if its answer was lost with its machine.
 PROCESS_IS_GONE = (

@@ -21,6 +21,8 @@ from decentral.inspection.closures import names_used_by
 from decentral.inspection.object_walk import PLAIN
 from decentral.inspection.outer_state import OuterState
 from decentral.inspection.snapshot import is_library_class
+from decentral.tasks.task import functions_of
+from decentral.tasks.user_objects import VARIABLES
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
 
@@ -103,6 +105,8 @@ class ParallelPasses:
         self._may_run_parallel = drawn_since(before) is None
         if self._may_run_parallel:
             for model in copies:
+                # The variables are constants, and threads cannot take turns to set them.
+                (functions_of(model.module) or {}).pop(VARIABLES, None)
                 self._copies.put(model)
         else:
             log.info("passes run in turn, because they share random numbers")
