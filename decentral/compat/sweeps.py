@@ -47,6 +47,21 @@ def add_earlier_links(
             config["topology.both_ways"] = True
 
 
+def drop_earlier_codec_time(
+    configs: Sequence[dict[str, Any]], releases: Sequence[tuple[int, int] | None]
+) -> None:
+    """Give today's `network.codec_ms` to the flat `configs` up to 0.16, if it makes no difference.
+
+    Their runs then compare with later ones. `releases` has the release of each config.
+    """
+    key, codecs = "network.codec_ms", ("algorithm.bits", "algorithm.wire", "algorithm.compression")
+    earlier = [c for c, r in zip(configs, releases, strict=True) if (r or ()) < (0, 17)]
+    has_codec = any(name.startswith(codecs) for config in earlier for name in config)
+    if not has_codec and any(config.get(key) == "auto" for config in configs):
+        for config in earlier:
+            config[key] = config.get(key) or "auto"
+
+
 def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Convert the `text` of a sweep's table.csv to the content of its points.json.
 

@@ -162,7 +162,7 @@ def test_a_written_config_holds_the_defaults(tmp_path):
         "latency_ms": 0.1,
         "bandwidth_gbps": 10.0,
         "overhead": 0.0,
-        "codec_ms": 0.0,
+        "codec_ms": "auto",
         "all_reduce": "ring",
     }
     assert held["seed"] == 0

@@ -172,10 +172,11 @@ def test_a_float_default_makes_only_an_integer_a_float(given, expected):
     assert repr(received(config, function=tempered)["temperature"]) == expected
 
 
-def test_none_is_passed_and_stored_but_an_override_removes_the_option():
+def test_none_is_passed_and_stored_unless_the_function_lacks_the_option():
     config = config_with(hidden=None)
     assert received(config) == received(yaml.safe_load(dump(load(config)))) == {"hidden": None}
-    assert received(config, {"task.hidden": None}) == {}
+    assert received(config_with(hidden=8), {"task.hidden": None}) == {"hidden": None}
+    assert received(config_with(unknown=8), {"task.unknown": None}) == {}
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,8 @@
 """The defaults that depend on the run, and the earlier defaults of stored runs."""
 
+import itertools
 import json
+from dataclasses import replace
 
 import pytest
 import torch
@@ -8,17 +10,21 @@ import yaml
 from torch import nn
 
 import decentral
-from decentral.algorithms import PRESETS
+from decentral.algorithms import PRESETS, Algorithm, Averaging
+from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.schedules import Never
 from decentral.analysis.results import groups
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.places import differences
 from decentral.analysis.sweeps.spec import read_sweep
+from decentral.config.object_hashes import hashes_of
 from decentral.config.reading import dump, load
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.engines.experiment import with_defaults
 from decentral.errors import RunError, UserError
 from decentral.training.optim import schedule_preview
+from tests.helpers.runs import Diary, crash
 
 RUN = {
     "workers": 2,
@@ -143,6 +149,8 @@ def test_a_stored_run_without_the_option_keeps_the_earlier_default(
 def set_version(directory, version):
     stored = json.loads((directory / "format.json").read_text())
     (directory / "format.json").write_text(json.dumps(stored | {"version": version}))
+    config = directory / "config.yaml"
+    config.write_text(config.read_text().replace("codec_ms: auto", "codec_ms: 0.0"))
 
 
 @pytest.mark.parametrize(
@@ -181,7 +189,7 @@ def test_a_sweep_of_0_15_and_its_winner_keep_the_momentum_and_the_default_for_no
     sweep |= {"task": task | {"width": None}, "compare": {"seeds": [0, 1]}}
     decentral.compare(sweep, out=tmp_path, resume=True)
     runs = read_all([tmp_path])
-    assert [run.release for run in runs] == [(0, 15), (0, 16)]
+    assert [run.release for run in runs] == [(0, 15), (0, 17)]
     for each in *runs, decentral.run(tmp_path / "winner.yaml"):
         assert (each.config.algorithm.options["momentum"], each.config.task.options) == (0.9, {})
 
@@ -219,6 +227,215 @@ def test_linear_without_arguments_is_refused_but_a_stored_run_resumes(tmp_path, 
         decentral.run(config, out=tmp_path)
     expected = losses(config, steps=12, **{"lr_schedule.total_iters": 5})
     assert decentral.resume(tmp_path, steps=12).metrics.loss.tolist() == expected
+
+
+IN_EPOCHS = {key: RUN[key] for key in RUN.keys() - {"steps"}} | {
+    "epochs": 4,
+    "task": {"name": "quadratic", "dim": 3, "samples_per_worker": 8, "batch_size": 2},
+}
+
+
+def cosine_of_4(optimizer):
+    return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        {"name": "every", "step_size": 1, "gamma": 0.7},
+        {"name": "step", "milestones": [3]},
+        {"name": "exponential", "gamma": 0.1},
+        {"name": cosine_of_4},
+    ],
+)
+def test_a_schedule_that_may_count_epochs_needs_its_unit(schedule):
+    with pytest.raises(UserError, match=r"lr_schedule\.interval: is required"):
+        decentral.run(IN_EPOCHS, lr_schedule=schedule)
+    rates = [
+        decentral.run(IN_EPOCHS, lr_schedule=schedule | {"interval": unit}).metrics.lr
+        for unit in ("epoch", "step")
+    ]
+    assert [*rates[0][::4]] == pytest.approx([*rates[1][:4]])
+
+
+@pytest.mark.parametrize("schedule", [{"name": "cosine"}, {"name": "step", "milestones": [12]}])
+def test_a_schedule_that_fits_only_the_steps_needs_no_unit(schedule):
+    assert decentral.run(IN_EPOCHS, lr_schedule=schedule).metrics.lr.is_monotonic_decreasing
+
+
+def with_evaluate(workers, seed):
+    x = torch.randn(16, 2)
+    return decentral.Task(nn.Linear(2, 2), nn.MSELoss(), (x, x), evaluate=lambda _: {"score": 1})
+
+
+PLATEAU = {
+    "task": {"name": f"{__name__}:with_evaluate", "batch_size": 2},
+    "lr_schedule": {"name": "plateau", "patience": 1},
+    "record": {"evaluate_every": 2},
+}
+
+
+def test_plateau_asks_which_number_of_evaluate_it_follows(tmp_path):
+    with pytest.raises(UserError, match=r"record\.metric_for_best_model: .*monitor=loss"):
+        decentral.run(RUN | PLATEAU, out=tmp_path / "run")
+    assert not (tmp_path / "run" / "config.yaml").exists()
+    keys = {"record.metric_for_best_model": "score", "lr_schedule.mode": "max"}
+    assert decentral.run(RUN | PLATEAU, **keys).summary["final"]["plateaus"] == 1
+
+
+# The config that an earlier release has accepted, and the keys that its upgrade step sets.
+UPGRADES = {
+    "linear": ("0.15.0", RUN | {"lr_schedule": "linear"}, {"lr_schedule.total_iters": 5}),
+    "loss module": (
+        "0.15.0",
+        RUN | {"task": {"name": f"{__name__}:with_layer_in_loss", "batch_size": 2}},
+        {"optimizer.train_loss_module": True},
+    ),
+    "interval": (
+        "0.16.0",
+        IN_EPOCHS | {"lr_schedule": {"name": "every", "step_size": 1}},
+        {"lr_schedule.interval": "step"},
+    ),
+    "plateau": ("0.16.0", RUN | PLATEAU, {"lr_schedule.monitor": "loss"}),
+    "codec": (
+        "0.16.0",
+        RUN | {"algorithm": {"name": "parallel_sgd", "bits": 2}},
+        {"network.codec_ms": 0},
+    ),
+}
+
+
+def as_earlier_release(patch):
+    for check in (
+        "engines.experiment.check_loss_layers",
+        "engines.loop.advice.check_plateau_metric",
+        "training.optim.schedule_preview._check_new_run",
+        "training.optim.schedule_preview._check_unit",
+    ):
+        patch.setattr(f"decentral.{check}", lambda *arguments: None)
+    patch.setattr("decentral.engines.clock.options.CODEC_SHARE", 0.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("version", "config", "step"), UPGRADES.values(), ids=UPGRADES)
+def test_a_stored_sweep_grows_with_or_without_an_upgrade_step(
+    runner, tmp_path, monkeypatch, version, config, step
+):
+    sweep = config | {"compare": {"seeds": 1}}
+    with monkeypatch.context() as patch:
+        as_earlier_release(patch)
+        decentral.compare(sweep, out=tmp_path)
+    (first,) = tmp_path.glob("points/*")
+    set_version(first, version)
+    records = (first / "metrics.jsonl").read_text()
+    for seeds, keys in enumerate([step, {}, step], 2):
+        keys = keys | {"compare.seeds": seeds}
+        assert decentral.compare(sweep, out=tmp_path, resume=True, **keys).failed.empty
+        assert [len(each.runs) for each in groups.group(read_all([tmp_path]))] == [seeds]
+    assert (first / "metrics.jsonl").read_text() == records
+    right = decentral.run(config, **step).metrics
+    for stored in first / "config.yaml", tmp_path / "winner.yaml":
+        found = decentral.run(stored, seed=0).metrics
+        assert [*found.loss] == [*right.loss]
+        assert found.sim_time_s.iloc[-1] == right.sim_time_s.iloc[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["linear", "interval", "plateau"])
+@pytest.mark.parametrize("follows_step", [False, True])
+def test_a_stored_run_resumes_with_or_without_an_upgrade_step(
+    tmp_path, monkeypatch, name, follows_step
+):
+    _, config, step = UPGRADES[name]
+    with monkeypatch.context() as patch:
+        as_earlier_release(patch)
+        decentral.run(config, out=tmp_path, watcher=Diary(stop_at=4))
+    keys = step if follows_step else {}
+    assert losses(config, out=tmp_path, auto_resume=True, **keys) == losses(config, **step)
+
+
+@pytest.mark.parametrize(
+    ("method", "steps"),
+    [
+        ({"name": "parallel_sgd", "bits": 2}, 0.12),
+        ({"name": "gossip_sgd", "wire": {"name": "int8"}}, 0.12),
+        ({"name": "gossip_sgd", "wire": {"name": "bfloat16"}}, 0),
+        ({"name": "parallel_sgd", "bits": 16}, 0),
+        ({"name": "parallel_sgd"}, 0),
+    ],
+)
+def test_the_clock_charges_a_share_of_a_step_for_a_codec(method, steps):
+    config = RUN | {"algorithm": method, "topology": "ring"}
+    default, stated = (
+        decentral.run(config, **keys).summary["final"]["sim_time_s"]
+        for keys in ({}, {"network.codec_ms": steps * RUN["network"]["compute_ms"]})
+    )
+    assert default == pytest.approx(stated, rel=1e-12)
+
+
+def test_runs_of_0_16_without_a_codec_are_seeds_of_later_ones(tmp_path):
+    for seed in 0, 1:
+        decentral.run(RUN, seed=seed, out=tmp_path / str(seed))
+    set_version(tmp_path / "0", "0.16.0")
+    assert len(groups.group(read_all([*tmp_path.iterdir()]))) == 1
+
+
+def test_null_in_a_grid_reaches_the_users_function(runner, tmp_path):
+    task = {"name": f"{__name__}:with_width", "batch_size": 2}
+    grid = {"task.width": [None, 2]}
+    decentral.compare(RUN | {"task": task, "compare": {"grid": grid, "seeds": 1}}, out=tmp_path)
+    summaries = [json.loads(path.read_text()) for path in tmp_path.glob("points/*/summary.json")]
+    assert {summary["data"] for summary in summaries} == {"None", "2"}
+
+
+def test_a_method_needs_no_schedule():
+    method = Algorithm(AdaptThenCombine(), Averaging.NEIGHBOURS)
+    config = RUN | {"topology": "ring"}
+    assert losses(config, algorithm=method) == losses(config, algorithm={"name": "gossip_sgd"})
+    assert hashes_of(method) == hashes_of(replace(method, schedule=Never()))
+
+
+def test_a_run_with_a_period_of_one_epoch_starts_again_without_a_checkpoint(tmp_path):
+    config = IN_EPOCHS | {"algorithm": {"name": "local_sgd", "period": "epoch"}}
+    crash(config, tmp_path, 2)
+    assert losses(config, out=tmp_path, auto_resume=True) == losses(config)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [0, 4, 8])
+def test_a_failure_of_evaluate_after_a_request_to_stop_is_that_stop(tmp_path, step):
+    calls, is_signalled = itertools.count(0, 4), False
+
+    def evaluate(model):
+        nonlocal is_signalled
+        if next(calls) == step:
+            is_signalled = True
+            raise RuntimeError("DataLoader worker is killed by signal: Terminated")
+        return {"score": 1.0}
+
+    class Signalled(decentral.Watcher):
+        def wants_stop(self):
+            return is_signalled
+
+    def task(workers, seed):
+        return replace(with_evaluate(workers, seed), evaluate=evaluate)
+
+    config = RUN | {"task": {"name": task, "batch_size": 2}, "record": {"evaluate_every": 4}}
+    assert decentral.run(config, out=tmp_path, watcher=Signalled()).summary["status"] == "stopped"
+    metrics = decentral.resume(tmp_path, **{"task.name": task}).metrics
+    assert [*metrics.dropna(subset="eval_score").step] == [4, 8]
+
+
+def test_a_run_says_nothing_of_an_evaluation_that_it_was_not_asked_for():
+    def loss(output, target):
+        return output.std() + (output - target).square().mean()
+
+    x = torch.randn(256, 2)
+    for evaluate in None, lambda model: {"score": 1.0}:
+        task = decentral.Task(nn.Linear(2, 2), loss, (x, x), evaluate=evaluate)
+        decentral.run(RUN, task={"name": task, "batch_size": 2}, watcher=(diary := Diary()))
+        assert any("depends on its batch" in line for line in diary.said) == (evaluate is None)
 
 
 def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(runner, tmp_path):
@@ -303,8 +520,7 @@ def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(runner, tmp_pa
     )
     keys = RUN | {"workers": 3, "algorithm": "gossip_sgd", "topology": {"file": str(file)}}
     decentral.compare(keys | {"compare": {"seeds": [0]}}, out=tmp_path / "sweep")
-    (path,) = tmp_path.glob("sweep/points/*/format.json")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"version": "0.14.0"}))
+    set_version(*tmp_path.glob("sweep/points/*"), "0.14.0")
     decentral.compare(keys | {"compare": {"seeds": [0, 1]}}, out=tmp_path / "sweep", resume=True)
     runs = read_all([tmp_path / "sweep"])
     assert [run.config.topology.options for run in runs] == [{}, {"both_ways": True}]

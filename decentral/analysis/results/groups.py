@@ -13,7 +13,7 @@ import yaml
 from decentral.analysis.results.labels import shortened
 from decentral.analysis.results.runs import Run, merged, sweeps_of
 from decentral.compat import clipping
-from decentral.compat.sweeps import add_earlier_links
+from decentral.compat.sweeps import add_earlier_links, drop_earlier_codec_time
 from decentral.config.defaults import with_implied_options
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
@@ -155,7 +155,9 @@ def group(
     _restore_epochs(runs, configs, "steps" in asked)
     _shorten_custom_graph_names(configs)
     _drop_clipping_rule(runs, configs)
-    add_earlier_links(configs, [run.release for run in runs])
+    releases = [run.release for run in runs]
+    add_earlier_links(configs, releases)
+    drop_earlier_codec_time(configs, releases)
     _drop_observers(runs, configs, asked)
     methods: dict[object, set[str]] = defaultdict(set)
     codes: dict[str, set[str | None]] = defaultdict(set)

@@ -36,7 +36,8 @@ from decentral.tasks.batches.nests import cloned, tensors_in
 from decentral.tasks.data import is_collated
 from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import numbers_of
-from decentral.tasks.task import is_stateful, model_loss, scores_of
+from decentral.tasks.task import is_stateful, model_loss, own_functions, scores_of
+from decentral.tasks.user_objects import VARIABLES
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel, is_misaligned_pair
 from decentral.training.model.modes import evaluating
@@ -216,7 +217,9 @@ class Scoring:
             each = partial(evaluate, module, on_error=on_error)
             return torch.stack([each(batch, size=size).detach() for batch, size in loaded])
 
-        with restoring(loss=self._task.loss_for(model.module)), evaluating(model.module):
+        variables = own_functions(model.module).get(VARIABLES)
+        loss = self._task.loss_for(model.module)
+        with restoring(loss=loss, variables=variables), evaluating(model.module):
             if self._plan.changes_state:
                 values = self._pass(model, evaluate_all, x, buffers, (), True, skip_metric)
             else:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
@@ -20,6 +21,9 @@ from decentral.utils.generators import forked_generators, seed_generators
 
 WorkerInit = Callable[[int], None]
 _EPOCHS = int.from_bytes(b"dataset", "little")  # separates this from other uses of the seed
+# The epoch of each data set's latest `set_epoch`. Unlike an attribute, a snapshot does not restore
+# it. Nor does a snapshot restore an epoch in shared memory, which must then be set again.
+_latest_epochs: WeakKeyDictionary[Prepared, int] = WeakKeyDictionary()
 
 
 class Prepared(Subset[Any]):
@@ -57,7 +61,7 @@ class Prepared(Subset[Any]):
 
     def begin_epoch(self, epoch: int, seed: int) -> None:
         """Call `set_epoch` unless `epoch` has begun, with equal random numbers on all workers."""
-        if (epoch, seed) == self._begun:
+        if (epoch, seed) == self._begun and _latest_epochs.get(self, epoch) == epoch:
             return
         with forked_generators():
             seed_generators(int(hash64(_EPOCHS, seed, epoch)) % 2**63)
@@ -69,6 +73,7 @@ class Prepared(Subset[Any]):
                 f" {len(self)} to {size}. Let the loader's sampler choose the samples of an epoch"
             )
         self._begun = epoch, seed
+        _latest_epochs[self] = epoch
         self._process = None  # a DataLoader starts new processes for each epoch
 
     def _start_process(self) -> None:

@@ -130,7 +130,7 @@ WRONG = {
         with_cards(cuda_error="CUDA error: no kernel image is available"),
         B,
         "its GPUs cannot be used: CUDA error: no kernel image is available",
-        "cu126",
+        "Turing",
     ),
     "no NCCL": (with_cards(nccl=None), B, "its torch build has no NCCL", "torch build"),
     "another NCCL": (

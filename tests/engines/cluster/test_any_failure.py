@@ -197,7 +197,7 @@ def test_a_build_for_other_gpus_stops_the_run_unless_others_can_train(has_begun,
     wrapped.__context__ = device_error("no kernel image is available for execution on the device")
     error = call_errors.in_run(call_errors.of_process(wrapped, 1), has_begun, is_new)
     assert (error.cause, error.has_died) == (cause, False)
-    assert "cu126" in error.description
+    assert "Turing" in error.description
 
 
 def test_every_exception_of_ray_is_classified():

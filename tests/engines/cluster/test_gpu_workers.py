@@ -126,7 +126,7 @@ def with_a_killer(workers, seed, deaths: list, folder: str):
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("policy", ["shrink", "replace"])
 @pytest.mark.parametrize("phase", PHASES)
-@pytest.mark.nightly_except("receives-shrink-0")
+@pytest.mark.nightly_except("receives-shrink-0", "connects neighbours-shrink-0")
 def test_the_others_survive_a_death_in_any_phase_and_no_weight_moves(tmp_path, phase, policy, seed):
     """The emulator ends a survivor that uses a freed communicator, so it would be lost too."""
     draw = random.Random(f"{phase} {policy} {seed}")
@@ -159,7 +159,7 @@ def test_the_others_survive_a_death_in_any_phase_and_no_weight_moves(tmp_path, p
         assert result.summary["status"] == "done"
     unmoved = decentral.run(ON_GPUS, engine="sim", workers=workers, **{"optimizer.lr": 0})
     assert_same_weights(result, unmoved)
-    if phase != "connects":  # an abandoned start keeps its communicator until the timeout
+    if "connects" not in phase:  # an abandoned start keeps its communicator until the timeout
         assert [file.name for file in tmp_path.glob("earlier*")] == ["earlier communicators 0"]
 
 
@@ -398,7 +398,7 @@ def without_kernels(workers, seed):
 
 @pytest.mark.nightly
 def test_a_build_for_other_gpus_is_not_tried_again():
-    with pytest.raises(WorkerError, match=r"no kernel image.*cu126") as raised:
+    with pytest.raises(WorkerError, match=r"no kernel image.*Turing") as raised:
         decentral.run(load(ON_GPUS, {"task.name": f"{__name__}:without_kernels"}))
     assert str(raised.value).count("no kernel image") == 1
 

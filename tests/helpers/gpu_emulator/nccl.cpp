@@ -37,6 +37,9 @@ struct ncclComm {
   int splits = 0;
   emulator::Operations latest;  // the start, or the last operation
   std::atomic<ncclResult_t> state = ncclInProgress;
+  bool is_blocking = true;
+  std::set<std::pair<int, bool>> links;  // the peer and the direction of each earlier message
+  std::atomic<int> connecting = 0;       // the operations that connect links in the background
   std::atomic<bool> is_revoked = false;
   std::atomic<bool> is_freed = false;  // the object itself stays, so that a later use is found
 };
@@ -190,7 +193,8 @@ ncclResult_t start(ncclComm_t* result, std::string id, int size, int rank, ncclC
     comm->state = fault == kError ? ncclSystemError : ncclSuccess;
     emulator::finish(*started);
   }).detach();
-  if (config && config->blocking == 0) return ncclInProgress;
+  comm->is_blocking = !config || config->blocking != 0 || std::getenv("NCCL_COMM_BLOCKING");
+  if (!comm->is_blocking) return ncclInProgress;
   emulator::wait_for({started});
   return comm->state;
 }
@@ -365,6 +369,10 @@ const char* ncclGetLastError(ncclComm_t) { return last_error; }
 
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
   require_alive(comm, __func__);
+  if (comm->connecting) {  // as NCCL 2.32 does (NVIDIA/nccl 2251)
+    std::fputs("ncclCommRevoke used the freed job of a pending connection\n", stderr);
+    std::_Exit(EXIT_FAILURE);
+  }
   comm->is_revoked = true;
   return ncclSuccess;
 }
@@ -391,7 +399,18 @@ ncclResult_t ncclGroupStart() {
 ncclResult_t ncclGroupEnd() {
   if (--batch.depth > 0 || batch.messages.empty()) return ncclSuccess;
   const Batch ended = std::exchange(batch, {});
-  return launch(ended.comm, ended.stream, [=] { transfer(ended.comm, ended.messages); });
+  ncclComm_t comm = ended.comm;
+  // The first message of a link connects it, which waits for the peer.
+  bool connects = false;
+  for (const Message& m : ended.messages) connects |= comm->links.insert({m.peer, m.is_sent}).second;
+  const bool is_pending = connects && !comm->is_blocking && !comm->is_revoked;
+  comm->connecting += is_pending;
+  const ncclResult_t result = launch(comm, ended.stream, [=] {
+    transfer(comm, ended.messages);
+    comm->connecting -= is_pending;
+  });
+  if (connects && comm->is_blocking) emulator::wait_for(comm->latest);
+  return result;
 }
 
 ncclResult_t ncclSend(

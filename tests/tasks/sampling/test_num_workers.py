@@ -113,6 +113,32 @@ def test_the_simulator_has_that_many_readers_and_the_same_result(name, tmp_path)
     assert "in the background" not in str(diary.entries)
 
 
+class SharedEpoch(Dataset):
+    def __init__(self):
+        self.epoch = multiprocessing.Value("i", 0)
+
+    def set_epoch(self, epoch):
+        self.epoch.value = epoch
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        return torch.eye(4)[self.epoch.value], 0.0  # weight e counts the samples of epoch e
+
+
+@pytest.mark.parametrize("processes", [0, 2])
+@pytest.mark.parametrize("workers", [2, 4])  # with 4, some steps have batches of two epochs
+def test_a_data_set_that_shares_its_epoch_reads_each_epoch_once(processes, workers):
+    model = nn.Linear(4, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    loader = DataLoader(SharedEpoch(), 2, num_workers=processes)
+    task = decentral.Task(model, lambda output, target: -output.sum(), loader)
+    config = {"workers": workers, "steps": 40 // workers, "algorithm": "parallel_sgd"}
+    result = decentral.run(config, task=task, optimizer={"name": "sgd", "lr": float(workers)})
+    assert result.model.weight[0].round().tolist() == [20] * 4
+
+
 def test_readers_follow_a_death_a_resume_and_a_join(tmp_path):
     faults = [{"kind": "kill", "worker": 1, "step": 2}, {"kind": "join", "worker": 1, "step": 8}]
     keys = {"faults": faults, "on_worker_failure": "shrink", "checkpoint": {"every": 4}}

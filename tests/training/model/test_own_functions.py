@@ -267,6 +267,12 @@ def test_workers_share_the_data_and_have_their_own_large_tensor(changes):
     assert (len(addresses), {*data}, owner.large.any()) == (2, {id(owner.data)}, False)
 
 
+def test_workers_share_the_data_sets_that_only_the_trainer_holds():
+    owner = Owner(torch.utils.data.DataLoader(points()), "at once")
+    run(owner.model, owner.loss)
+    assert {data for _, data in seen()} == {id(owner.data)}
+
+
 class Following:
     """The first numbers of its `bank` follow the model's bias, which they equal at the start."""
 
