@@ -66,7 +66,7 @@ def secrets_in(value: Any, key: str = "") -> list[tuple[str, str]]:
         return [(key, text) for item in value for _, text in secrets_in(item, key)]
     if not isinstance(value, str):
         return []
-    example = value.replace(MASK, "x" * 16)
+    example = value.replace(MASK, "x0" * 12)
     return [(key, value)] if masked(example, key) != example else []
 
 

@@ -175,6 +175,12 @@ def test_a_long_run_prints_about_twenty_lines(place, capsys):
 
 
 @pytest.mark.slow
+def test_the_processes_of_a_users_loader_start_with_torch(place, capsys, monkeypatch):
+    monkeypatch.setattr("multiprocessing.set_forkserver_preload", (preloaded := []).extend)
+    call(capsys, "run", "good.yaml", "steps=1")
+    assert "torch" in preloaded
+
+
 def test_run_takes_overrides_from_the_command_line(place, capsys):
     text = (place / "good.yaml").read_text().replace("engine: sim", "engine: ray")
     (place / "ray.yaml").write_text(text)

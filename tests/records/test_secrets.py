@@ -11,7 +11,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 import decentral
 from decentral import UserError
-from decentral.utils.masking import masked
+from decentral.utils.masking import masked, secrets_in
 from tests.helpers.runs import Diary, command, contents, stop_at
 
 SECRET = "hf_madeUpForThisTest123"
@@ -55,6 +55,11 @@ def leaks(folder):
         ("", "https://host/a?sig=abc&password=b&v=1", "https://host/a?sig=***&password=***&v=1"),
         ("", "<Namespace lr=1 api_key='a b'>", "<Namespace lr=1 api_key='***'>"),
         ("pad_token", "<|endoftext|>", None),
+        ("wandb_key", "abc", "***"),
+        ("hf_key", "abc", "***"),
+        ("openai_key", "sk-0123456789abcdefABCDEF01", "***"),
+        ("label_key", "labels_of_the_2nd_annotation_round", None),
+        ("s3_key", "data/0123456789abcdef01234567.csv", None),
         ("token", "cls", None),
         ("label_key", "label", None),
         ("password_file", "/run/password", None),
@@ -65,6 +70,7 @@ def leaks(folder):
 def test_secrets_are_masked_and_similar_texts_are_not(name, text, expected):
     assert masked({name: [text]}) == {name: [expected or text]}
     assert masked(expected, name) == expected
+    assert bool(secrets_in({name: expected or text})) == bool(expected)
 
 
 @pytest.mark.slow

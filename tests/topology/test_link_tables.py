@@ -7,6 +7,7 @@ import pytest
 
 from decentral import topology as topologies
 from decentral.config.decoding import decode
+from decentral.errors import UserError
 
 CITIES = "source,target\nBern,Zurich\nBasel,zurich \nBasel,Bern\n"
 
@@ -40,6 +41,18 @@ def test_a_third_column_is_used_or_named_in_a_warning(name, text, is_used, tmp_p
     (tmp_path / name).write_text(text)
     topologies.read(tmp_path / name)
     assert (f"the third column of {name} has no name" in caplog.text) != is_used
+
+
+@pytest.mark.parametrize("kind", ["Directed", ""])
+def test_a_link_that_was_measured_both_ways_has_the_slower_values(kind, tmp_path):
+    rows = [f"{row},{kind}" for row in ("a,b,158.53,10", "b,a,158.51,9")]
+    file = tmp_path / "pings.csv"
+    file.write_text("\n".join(["source,target,latency_ms,bandwidth_gbps,Type", *rows]))
+    link = topologies.read(file).edges[0, 1]
+    assert (link["latency_ms"], link["bandwidth_gbps"]) == (158.53, 9)
+    file.write_text(file.read_text().replace("b,a", "a,b"))
+    with pytest.raises(UserError, match=r"two links a -[->] b"):
+        topologies.read(file)
 
 
 @pytest.mark.parametrize(

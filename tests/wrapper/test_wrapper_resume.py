@@ -7,6 +7,8 @@ The options come from the signatures of `wrap`, of the methods and of their part
 import copy
 import inspect
 import io
+import multiprocessing
+import os
 from typing import Any
 from unittest import mock
 
@@ -300,7 +302,7 @@ def test_torchs_checkpoint_loads_into_a_new_optimizer(group_of_one, tmp_path, st
     assert second.end() == first.end()
 
 
-def through_torchs_checkpoint(rank, name, folder):
+def through_torchs_checkpoint(rank, name, folder, in_process=False):
     """Return whether one folder for all workers resumes as if all had loaded the first worker."""
     saved, loop = Loop(ROWS[name]).train(BETWEEN), Loop(ROWS[name])
     first = [saved.state()]
@@ -310,7 +312,13 @@ def through_torchs_checkpoint(rank, name, folder):
         dict(zip(names, get_state_dict(each.model, each.optimizer), strict=True))
         for each in (saved, loop)
     )
-    dcp.save(state, checkpoint_id=folder)
+    if in_process:
+        multiprocessing.current_process().daemon = False  # so that it may have a child
+        os.environ["MASTER_ADDR"] = "127.0.0.1"
+        kind = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
+        dcp.async_save(state, checkpoint_id=folder, async_checkpointer_type=kind).result()
+    else:
+        dcp.save(state, checkpoint_id=folder)
     dcp.load(into, checkpoint_id=folder)
     set_state_dict(loop.model, loop.optimizer, **into)
     loop.scheduler.load_state_dict(saved.scheduler.state_dict())
@@ -320,6 +328,11 @@ def through_torchs_checkpoint(rank, name, folder):
 @pytest.mark.parametrize("name", ["local_sgd", "diloco"])
 def test_torchs_checkpoint_takes_everything_from_the_first_worker(name, tmp_path):
     assert all(run_on_ranks(WORKERS, through_torchs_checkpoint, name, tmp_path))
+
+
+@pytest.mark.nightly
+def test_async_save_in_a_process_takes_everything_from_the_first_worker(tmp_path):
+    assert all(run_on_ranks(WORKERS, through_torchs_checkpoint, "local_sgd", tmp_path, True))
 
 
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")

@@ -75,6 +75,14 @@ class TestSeeds:
 
 
 class TestWinners:
+    def test_the_caption_says_that_the_baseline_comes_first(self, add):
+        add({"eval_loss": [1, 1.1], "validation_loss": [4, 4]}, algorithm=PARALLEL)
+        add({"eval_loss": [2, 2.101], "validation_loss": [3, 3]}, algorithm=GOSSIP)
+        decentral.write_report(["points"], out="report", figures=False)
+        table = Path("report/table.md").read_text()
+        assert "orders the rows below the baseline" in table
+        assert table.index("parallel") < table.index("gossip")
+
     def test_the_validation_set_selects_and_the_test_set_judges(self, add):
         add({"eval_loss": [1, 1.1], "validation_loss": [4, 4]}, algorithm=PARALLEL)
         add({"eval_loss": [2, 2.101], "validation_loss": [3, 3]}, algorithm=GOSSIP)

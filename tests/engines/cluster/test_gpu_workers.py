@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import runpy
 import signal
 from pathlib import Path
 
@@ -290,6 +291,14 @@ def numbers_of_visible_gpus(folder):
 def test_only_processes_that_use_nccl_see_the_other_gpus(tmp_path, changes, expected):
     decentral.run(ON_GPUS, **changes, **noting(tmp_path))
     assert numbers_of_visible_gpus(tmp_path) == expected
+
+
+def test_without_torchs_experimental_interface_workers_use_gloo(monkeypatch):
+    monkeypatch.delattr("torch.distributed.distributed_c10d.ReconfigureOptions")
+    runpy.run_path(transport.__file__.replace("transport", "tcp/groups"))  # it still imports
+    assert ON_GPUS.ray.peer_backend == "gloo"
+    with pytest.raises(UserError, match="ReconfigureOptions"):
+        decentral.run(ON_GPUS, **{"ray.backend": "nccl"})
 
 
 def visible_gpus(worker):

@@ -109,7 +109,8 @@ def test_the_simulator_has_that_many_readers_and_the_same_result(name, tmp_path)
     expected = train(alone, 0, **keys)
     result = train(helped, 2, watcher=(diary := Diary()), **keys)
     assert same_model(result, expected)
-    assert (alone.processes(), helped.processes()) == (1, 3)
+    epochs = 2 if name == "set_epoch" else 1  # each has its own processes, as with a DataLoader
+    assert (alone.processes(), helped.processes()) == (1, 1 + 2 * epochs)
     assert "in the background" not in str(diary.entries)
 
 

@@ -102,10 +102,12 @@ def test_a_metric_that_names_the_model_and_is_nan_on_a_batch_gets_the_whole_test
     assert result.summary["final"]["eval_naming"] == pytest.approx(result.model(x)[7, 2].item())
 
 
-def test_a_loss_that_reaches_the_model_through_an_object_in_a_closure_is_refused():
-    holder = Namespace(model=new_model())
+def test_a_loss_that_reaches_the_model_through_a_class_attribute_is_refused():
+    class Holder:
+        model = new_model()
+
     with pytest.raises(decentral.UserError, match="trains copies of the model"):
-        run(holder.model, lambda out, y: F.cross_entropy(out, y) + holder.model[0].weight.sum())
+        run(Holder.model, lambda out, y: F.cross_entropy(out, y) + Holder.model[0].weight.sum())
 
 
 @pytest.mark.nightly
@@ -126,17 +128,13 @@ def test_on_ray_such_a_loss_reads_what_the_pass_has_stored(cluster):
     assert [*found] == pytest.approx([*right], rel=1e-12)
 
 
-def test_such_an_object_may_hold_the_untrained_model_as_a_teacher():
-    def distilled(holder):
-        def loss(model, batch):
-            output = model(batch[0])
-            return (output - holder.teacher(batch[0]).detach() - 1).square().mean()
-
-        return loss
-
-    model = new_model().double()
-    expected = run(new_model(), distilled(Namespace(teacher=new_model().double())))
-    assert_same_losses(run(model, distilled(Namespace(teacher=model))), expected)
+def test_an_object_in_a_closure_holds_the_workers_model():
+    holder = Namespace(model=new_model())
+    found = run(holder.model, lambda out, y: F.cross_entropy(out, y) + holder.model[0].bias.sum())
+    right = run(
+        new_model(), lambda model, b: F.cross_entropy(model(b[0]), b[1]) + model[0].bias.sum()
+    )
+    assert_same_losses(found, right)
 
 
 class Counted(nn.Sequential):
@@ -237,7 +235,7 @@ class Owner:
 
     def loss(self, output, target):
         if self.model.training:
-            SEEN.add((self.large.data_ptr(), id(self.data)))
+            Seen.items.add((self.large.data_ptr(), id(self.data)))
             if self.changes == "later":
                 self.model.step += 1
             if self.changes == "at once" or self.model.step > 2:
@@ -245,32 +243,32 @@ class Owner:
         return F.cross_entropy(output * (1 + self.large[12_345].item()), target)
 
 
-SEEN = set()
+class Seen:
+    items = set()  # noqa: RUF012 all workers share the attributes of a class
 
 
-def seen_in_third_step(owner):
+def seen_in_third_step(owner, **keys):
     seen = {}
 
     class Noting(decentral.Watcher):
         def advance(self, step, record):
-            seen[step] = {*SEEN}
-            SEEN.clear()
+            seen[step] = {*Seen.items}
+            Seen.items.clear()
 
-    run(owner.model, owner.loss, overrides={"watcher": Noting()}, train=owner.data)
+    run(owner.model, owner.loss, overrides={"watcher": Noting()}, **keys)
     return seen[3]
 
 
 @pytest.mark.parametrize("changes", ["at once", "later"])
 def test_workers_share_the_data_and_have_their_own_large_tensor(changes):
     owner = Owner(points(), changes)
-    addresses, data = zip(*seen_in_third_step(owner), strict=True)
+    addresses, data = zip(*seen_in_third_step(owner, train=owner.data), strict=True)
     assert (len(addresses), {*data}, owner.large.any()) == (2, {id(owner.data)}, False)
 
 
 def test_workers_share_the_data_sets_that_only_the_trainer_holds():
     owner = Owner(torch.utils.data.DataLoader(points()), "at once")
-    run(owner.model, owner.loss)
-    assert {data for _, data in seen()} == {id(owner.data)}
+    assert {data for _, data in seen_in_third_step(owner)} == {id(owner.data)}
 
 
 class Following:

@@ -273,13 +273,18 @@ def test_workers_with_their_own_modules_share_data_and_frozen_weights(kind, monk
         "large tensor": table,
     }[kind]
 
+    class Seen:
+        addresses = set()  # noqa: RUF012 all workers share the attributes of a class
+
     def loss(output, target):
-        address = held[:1][0].data_ptr() if kind != "frozen network" else held.weight.data_ptr()
-        weight = float(output.sum().item() < 1e9)  # which rules out stacking
-        return {"loss": weight * F.cross_entropy(output, target), "at": torch.tensor(address % 997)}
+        Seen.addresses.add((held.weight if kind == "frozen network" else held[:1][0]).data_ptr())
+        return F.cross_entropy(output, target) * (output.sum().item() < 1e9)  # cannot be stacked
 
-    def address_with(workers):  # the mean over the workers is a whole number if they share it
-        result = run(decentral.Task(mlp(), loss, points()), workers=workers)
-        return result.metrics.loss_part_at.iloc[-1]
+    class Forgetting(decentral.Watcher):
+        def advance(self, step, record):
+            if step == STEPS - 1:
+                Seen.addresses.clear()
 
-    assert all(address_with(workers) % 1 == 0 for workers in (7, 11))
+    record = {"every": 1}
+    run(decentral.Task(mlp(), loss, points()), workers=8, record=record, watcher=Forgetting())
+    assert 1 <= len(Seen.addresses) <= 2  # of the workers, and of the evaluation
