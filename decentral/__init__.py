@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from decentral.analysis.reports.figure import figure
     from decentral.analysis.sweeps.driver import Comparison, compare
     from decentral.config.schema import Config
-    from decentral.engines.launcher import launch
-    from decentral.engines.launcher.worker import Worker
     from decentral.engines.loop.callbacks import Progress
     from decentral.engines.runner import Result, resume, run
+    from decentral.launcher import launch
+    from decentral.launcher.worker import Worker
     from decentral.records.progress import Watcher
+    from decentral.sites import Bucket
     from decentral.tasks import Stream, Task
     from decentral.tasks.hooks import Now
     from decentral.tasks.weights import mean_over_targets
-    from decentral.wrapper.bucket import Bucket
     from decentral.wrapper.checkpoint import load, save
     from decentral.wrapper.comm_hook import compress_gradients
     from decentral.wrapper.wrapping import wrap
@@ -63,7 +63,7 @@ add_earlier_modules()
 
 # The module of each public name, with ":attribute" if it has another name there.
 _MODULES = {
-    "Bucket": "wrapper.bucket",
+    "Bucket": "sites",
     "Comparison": "analysis.sweeps.driver",
     "Config": "config.schema",
     "Now": "tasks.hooks",
@@ -72,11 +72,11 @@ _MODULES = {
     "Stream": "tasks",
     "Task": "tasks",
     "Watcher": "records.progress",
-    "Worker": "engines.launcher.worker",
+    "Worker": "launcher.worker",
     "compare": "analysis.sweeps.driver",
     "compress_gradients": "wrapper.comm_hook",
     "figure": "analysis.reports.figure",
-    "launch": "engines.launcher",
+    "launch": "launcher",
     "load": "wrapper.checkpoint",
     "mean_over_targets": "tasks.weights",
     "resume": "engines.runner",

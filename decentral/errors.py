@@ -159,3 +159,7 @@ def is_device_fault(error: BaseException | None) -> bool:
 def first_line(error: BaseException) -> str:
     """Return the first line of an error's message, for quoting in another message."""
     return str(error).strip().split("\n")[0]
+
+
+class StorageError(Exception):
+    """A file could not be written, read or used."""

@@ -13,8 +13,8 @@ import pytest
 
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.worker import ClusterWorker
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED

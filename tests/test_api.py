@@ -222,7 +222,7 @@ decentral.run({
     "optimizer": {"name": "adam", "lr": 0.1}, "algorithm": {"name": "gossip_sgd"},
     "lr_schedule": {"name": "cosine", "T_max": 2}, "topology": {"name": "ring"},
 })
-names = ('ray', 'matplotlib', 'sklearn', 'torch._dynamo', 'decentral.wrapper.bucket.format_1')
+names = ('ray', 'matplotlib', 'sklearn', 'torch._dynamo', 'decentral.sites.format_1')
 print([m for m in names if m in sys.modules])
 """
     assert python("-c", code) == "[]\n"

@@ -248,7 +248,7 @@ FILES = {
 import torch
 from decentral import Task
 from decentral.algorithms import PRESETS, Algorithm, Averaging, StepRule
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.schedules import Never
 
 def raises(workers, seed):

@@ -16,8 +16,8 @@ from decentral.algorithms import PRESETS, typical
 from decentral.analysis.results.sweep_config import CompareConfig
 from decentral.cli import app
 from decentral.config.schema import Config
+from decentral.core.replica import Replica
 from decentral.topology import GENERATORS
-from decentral.training.replica import Replica
 from docs import reference
 from tests.helpers.harness import D, N, Quadratic, ring, run
 from tests.helpers.pages import (

@@ -10,10 +10,10 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import decentral
+from decentral.core.averaging.checksums import checksum
+from decentral.core.measurements import sketch, squared_distance
 from decentral.engines.simulator.stacked_pass import StackedPass
-from decentral.network.checksums import checksum
 from decentral.tasks.batches.nests import moved, pinned
-from decentral.training.measurements import sketch, squared_distance
 from decentral.training.model.flat_model import copy_tensors
 from decentral.utils.counter_random import hash64
 from tests.helpers.pretended_gpu import needs_compiler, run_on_gpu
@@ -228,6 +228,6 @@ def test_a_gpu_records_what_a_cpu_records(shape):
 
 def test_the_records_of_a_large_model_take_few_operations():
     x = torch.empty(124_000_000, device="meta")  # takes the path of a GPU, without its memory
-    with mock.patch.dict("decentral.network.comm.BLOCK_BYTES", meta=2**28), Operations() as counted:
+    with mock.patch.dict("decentral.core.comm.BLOCK_BYTES", meta=2**28), Operations() as counted:
         measured(x)
     assert counted.count < 500

@@ -21,18 +21,18 @@ from torch import nn
 import decentral
 from decentral import topology as topologies
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.comm import BLOCK_BYTES
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.mixing import Mixing
+from decentral.core.segment import Averaging, Segment
+from decentral.core.stacked import StackedComm
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
 from decentral.engines.simulator.stacked_gradient import StackedGradient
-from decentral.network.comm import BLOCK_BYTES
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.stacked import StackedComm
 from decentral.network.transport import Transport
-from decentral.training.segment import Averaging, Segment
 from decentral.wrapper import wrap
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.rendezvous import hosting, joined_worker

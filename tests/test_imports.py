@@ -24,7 +24,7 @@ print({"tensorboard", "wandb", "mlflow", "ray"} & {*sys.modules} | loggers)
 import decentral.cli, decentral.engines.cluster.engine
 for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topology": None}:
     decentral.run("quickstart", engine="sim", steps=2, **keys)
-    print("decentral.wrapper.bucket" in sys.modules)
+    print("decentral.sites" in sys.modules)
 """
     assert python("-c", program).split() == ["set()", "set()", "False", "True"]
 

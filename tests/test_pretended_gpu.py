@@ -29,25 +29,26 @@ from decentral.algorithms.outer import TorchOptimizer
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.language_models import model_copies
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.averaging.models import Models
+from decentral.core.comm import PeerError
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.mixing import Mixing
+from decentral.core.segment import Averaging, Segment
 from decentral.engines.experiment import build
 from decentral.network import copy_queue
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.averaging.error_feedback import ErrorFeedback
-from decentral.network.averaging.models import Models, QuantizedGossip, QuantizedMean
+from decentral.network.averaging.models import QuantizedGossip, QuantizedMean
 from decentral.network.codecs import chunks
 from decentral.network.codecs import quantization_kernels as kernels
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.codecs.encoding import count_pieces, encoding_for_mean
 from decentral.network.collectives import DirectExchange
-from decentral.network.comm import PeerError
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import abort_groups, open_group, start_communicator
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport, TransportError
 from decentral.training.model import gradient_buckets
-from decentral.training.segment import Averaging, Segment
 from decentral.wrapper.comm_hook.exchanges import MachineExchanges
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (

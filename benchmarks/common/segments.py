@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from decentral.training.segment import Averaging, Segment
+from decentral.core.segment import Averaging, Segment
 
 
 def in_a_row(

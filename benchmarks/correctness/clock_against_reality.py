@@ -145,9 +145,9 @@ def local_step_ms(config: dict[str, Any]) -> float:
     A run measures a few steps at its start. Here the workers share cores, so it takes more.
     """
     from decentral.config.reading import load
+    from decentral.core.segment import Averaging, Segment
     from decentral.engines.cluster.engine import RayEngine
     from decentral.engines.experiment import build
-    from decentral.training.segment import Averaging, Segment
 
     engine, seconds = RayEngine(build(load(config))), []
     try:
@@ -164,8 +164,8 @@ def local_step_ms(config: dict[str, Any]) -> float:
 def run(config: dict[str, Any], compute_ms: float) -> dict[str, Any]:
     """Seconds a step as measured and as predicted, a list over records; and what they hold."""
     from decentral.config.reading import load
+    from decentral.core.coordinator.coordinator import Coordinator
     from decentral.engines.cluster.engine import RayEngine
-    from decentral.engines.coordinator.coordinator import Coordinator
     from decentral.engines.experiment import build
     from decentral.topology.timing.clock import Clock
 

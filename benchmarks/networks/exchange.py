@@ -33,8 +33,8 @@ from torch import Tensor, nn
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance, hosts
 from decentral import topology as topologies
+from decentral.core.events import Event
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from decentral.topology.timing.links import bytes_per_second
 
 POUR_S, CONNECTIONS = 3.0, 5
@@ -149,7 +149,7 @@ def topology_of(n: int) -> str:
 
 def measure(rank: int, n: int, floats: int, rounds: int) -> dict[str, list[float]]:
     """On one host: seconds of each kind of exchange until the last rank is done, round by round."""
-    from decentral.network.mixing import Mixing
+    from decentral.core.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
     from decentral.wrapper.core.replica_groups import find_replica_groups, open_exchange_groups

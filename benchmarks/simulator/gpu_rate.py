@@ -41,13 +41,13 @@ from benchmarks.common.driver import (
 from benchmarks.common.timing import in_turns, median_ratio, timed
 from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
+from decentral.core.segment import Averaging
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
 from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import fetch
-from decentral.training.segment import Averaging
-from decentral.training.synchronous import SynchronousReplica
 
 PERIOD = 4
 SGD: dict[str, Any] = {"lr": 0.01, "momentum": 0.9}

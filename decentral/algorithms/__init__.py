@@ -16,17 +16,15 @@ from decentral.algorithms.schedules import (
     Adaptive,
     AtRandom,
     ConsensusControl,
-    Every,
     Hierarchical,
-    Never,
     PostLocal,
     QuadraticRule,
-    Schedule,
 )
+from decentral.core.rule import RuleState, StepRule
+from decentral.core.schedules import Every, Never, Schedule
+from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.rule import RuleState, StepRule
-from decentral.training.segment import Averaging
 from decentral.utils.signatures import signature
 
 __all__ = [

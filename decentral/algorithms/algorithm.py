@@ -7,14 +7,19 @@ from typing import Any
 
 import torch
 
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
-from decentral.algorithms.schedules import Adaptive, Every, Never, Schedule
+from decentral.algorithms.schedules import Adaptive
+from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.averaging.models import ModelAverage
+from decentral.core.mixing import Mixing
+from decentral.core.replica import AveragingOptions
+from decentral.core.rule import StepRule
+from decentral.core.schedules import Every, Never, Schedule
+from decentral.core.segment import Averaging
 from decentral.errors import UserError
 from decentral.network.averaging.models import (
     Exact,
     ExactGossip,
-    ModelAverage,
     QuantizedGossip,
     QuantizedMean,
     WireGossip,
@@ -28,14 +33,10 @@ from decentral.network.codecs.quantization import (
     is_worth_compiling,
 )
 from decentral.network.faults import Faults
-from decentral.network.mixing import Mixing
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
 from decentral.training.interfaces import Outer
-from decentral.training.replica import AveragingOptions
-from decentral.training.rule import StepRule
-from decentral.training.segment import Averaging
 
 DDP_WARMUP = 0.1  # the default share of a run
 

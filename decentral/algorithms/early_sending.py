@@ -9,11 +9,11 @@ from typing import Literal
 
 from decentral.algorithms import has_ddp_recipe
 from decentral.algorithms.algorithm import Algorithm
-from decentral.algorithms.schedules import Schedule
 from decentral.config.schema import Config
-from decentral.network.comm import Averaging
+from decentral.core.comm import Averaging
+from decentral.core.rule import Rule
+from decentral.core.schedules import Schedule
 from decentral.training.optim.optimizers import needs_whole_parameters
-from decentral.training.rule import Rule
 
 LEAVE_LATE = "messages leave only after the backward pass, because {}"
 

@@ -13,13 +13,13 @@ from torch import Tensor
 
 from decentral.algorithms.algorithm import Algorithm
 from decentral.algorithms.stability import NoGradient
+from decentral.core.comm import Comm, Finish, Mix, PendingMean
+from decentral.core.keys import Keys
+from decentral.core.replica import AveragingOptions
+from decentral.core.segment import Segment
+from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.errors import UserError
-from decentral.network.comm import Comm, Finish, Mix, PendingMean
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
-from decentral.training.replica import AveragingOptions
-from decentral.training.segment import Segment
-from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.messages import muted
 

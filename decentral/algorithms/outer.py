@@ -22,12 +22,12 @@ from torch import Tensor, nn
 
 from decentral.algorithms.outer_advice import outer_settings
 from decentral.config.options import call, choose, split_name
-from decentral.config.types import Fraction, Positive
 from decentral.errors import UserError
 from decentral.training.interfaces import Outer
 from decentral.training.optim.needs_shapes import NeedsShapes
 from decentral.training.optim.optimizers import OPTIMIZERS, optimizer
 from decentral.training.optim.parameter_groups import places_of_matrices
+from decentral.utils.numbers import Fraction, Positive
 
 
 class SlowMo(Outer):

@@ -11,22 +11,22 @@ from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
 from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
 from decentral.algorithms.outer_advice import method_defaults
-from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
 from decentral.config.choices import Choices
 from decentral.config.objects import ObjectName
 from decentral.config.options import UnknownOption, bind, call_chosen
 from decentral.config.schema import Config, TopologyConfig
-from decentral.config.types import AtLeastOne, PositiveInt
 from decentral.config.user_code import call_named, import_function
+from decentral.core.rule import Requirement, StepRule
+from decentral.core.schedules import Never
+from decentral.core.weighting import Participation
 from decentral.errors import UserError
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.optim.optimizers import OPTIMIZERS
-from decentral.training.rule import Requirement, StepRule
-from decentral.training.weighting import Participation
+from decentral.utils.numbers import AtLeastOne, PositiveInt
 from decentral.utils.signatures import signature
 
 PARTS: dict[str, Callable[[Any, str], Any]] = {

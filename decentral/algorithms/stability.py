@@ -9,19 +9,19 @@ import math
 import torch
 from torch import Tensor
 
+from decentral.core.keys import Keys
+from decentral.core.layout import Layout
+from decentral.core.mixing import Mixing
+from decentral.core.reduction import Reduction
+from decentral.core.replica import AveragingOptions
+from decentral.core.rule import StepRule
+from decentral.core.segment import Averaging, Batches, Segment
+from decentral.core.stacked import StackedComm
+from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.errors import UserError
-from decentral.network.mixing import Mixing
-from decentral.network.stacked import StackedComm
 from decentral.topology import Topology
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
-from decentral.training.model.flat_model import Layout
-from decentral.training.model.gradients import Reduction
 from decentral.training.recovery import Repair
-from decentral.training.replica import AveragingOptions
-from decentral.training.rule import StepRule
-from decentral.training.segment import Averaging, Batches, Segment
-from decentral.training.synchronous import Periods, SynchronousReplica
 
 MIN_STEPS = 200  # over which the growth is averaged
 BLOCK_STEPS = 10  # between two measurements of the disagreement

@@ -3,7 +3,7 @@
 from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
-from decentral.algorithms.schedules import Never
+from decentral.core.schedules import Never
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
 
 

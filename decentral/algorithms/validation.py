@@ -17,7 +17,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.rules.outer_steps import OuterSteps
-from decentral.algorithms.schedules import Every
 from decentral.config.choices import Choices
 from decentral.config.faults import (
     ChurnFault,
@@ -29,6 +28,7 @@ from decentral.config.faults import (
     SlowFault,
 )
 from decentral.config.schema import Config
+from decentral.core.schedules import Every
 from decentral.errors import UserError
 from decentral.tasks import Stream, Task
 from decentral.tasks.task import WithLoss, order_of

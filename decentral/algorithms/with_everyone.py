@@ -14,16 +14,14 @@ from decentral.algorithms.rules.fedprox import FedProx
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.rules.proxskip import ProxSkip
 from decentral.algorithms.rules.scaffold import Scaffold
-from decentral.algorithms.schedules import (
-    AtRandom,
-    Every,
-    Hierarchical,
-    Never,
-    PostLocal,
-    QuadraticRule,
-)
+from decentral.algorithms.schedules import AtRandom, Hierarchical, PostLocal, QuadraticRule
 from decentral.config.options import call_chosen
-from decentral.config.types import (
+from decentral.config.types import StepsOrShare
+from decentral.core.schedules import Every, Never
+from decentral.core.segment import Averaging
+from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
+from decentral.network.codecs.quantization import MessageBits
+from decentral.utils.numbers import (
     Chance,
     Count,
     Fraction,
@@ -31,11 +29,7 @@ from decentral.config.types import (
     Positive,
     PositiveInt,
     Share,
-    StepsOrShare,
 )
-from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
-from decentral.network.codecs.quantization import MessageBits
-from decentral.training.segment import Averaging
 
 
 def parallel_sgd(bits: MessageBits | None = None) -> Algorithm:

@@ -14,7 +14,6 @@ from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.outer_advice import default_keep
 from decentral.algorithms.rules.a2cid2 import A2CiD2
 from decentral.algorithms.rules.ad_psgd import ADPSGD
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.choco import Choco
 from decentral.algorithms.rules.combine_then_adapt import CombineThenAdapt
 from decentral.algorithms.rules.consensus_based import ConsensusBased
@@ -33,20 +32,15 @@ from decentral.algorithms.rules.push_sum import PushSum
 from decentral.algorithms.rules.quasi_global_momentum import QuasiGlobalMomentum
 from decentral.algorithms.rules.relay import Relay
 from decentral.algorithms.rules.zeroth_order import ZerothOrder
-from decentral.algorithms.schedules import Adaptive, ConsensusControl, Every, Never
+from decentral.algorithms.schedules import Adaptive, ConsensusControl
 from decentral.config.options import call_chosen
-from decentral.config.types import (
-    Count,
-    Fraction,
-    NonNegative,
-    Positive,
-    PositiveInt,
-    Share,
-    StepsOrShare,
-)
+from decentral.config.types import StepsOrShare
+from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.schedules import Every, Never
+from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.training.interfaces import Outer
-from decentral.training.segment import Averaging
+from decentral.utils.numbers import Count, Fraction, NonNegative, Positive, PositiveInt, Share
 
 
 def gossip_sgd(ddp_recipe: bool | None = None, ddp_warmup: StepsOrShare | None = None) -> Algorithm:

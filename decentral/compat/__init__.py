@@ -7,7 +7,7 @@
 | the user's code | records/run_directory.py | code_copies.py |
 | sweeps | analysis/results/stored_sweep.py | sweeps.py |
 | `decentral.save` | wrapper/checkpoint.py, wrapper/saving/folder.py | loops.py |
-| buckets | wrapper/bucket/files.py | wrapper/bucket/format_1/ |
+| buckets | sites/files.py | sites/format_1/ |
 | users' pickles | | pickles.py |
 
 checkpoints.py, runs.py and loops.py say which release wrote which format. Buckets have format 1 in

@@ -17,6 +17,14 @@ OLDER = {
     "decentral.training.lr_schedules": "decentral.training.optim.lr_schedules",
     "decentral.training.optimizers": "decentral.training.optim.optimizers",
 }
+# The modules under which the classes of the core are stored and hashed.
+BEFORE_THE_CORE = {
+    "decentral.core.adapt_then_combine": "decentral.algorithms.rules.adapt_then_combine",
+    "decentral.core.comm": "decentral.network.comm",
+    "decentral.core.rule": "decentral.training.rule",
+    "decentral.core.schedules": "decentral.algorithms.schedules",
+    "decentral.core.topology": "decentral.topology.core",
+}
 # The Dirichlet split of the first release, which releases up to 0.14 kept for its runs.
 FIRST_DIRICHLET = "dirichlet_5bfc166"
 

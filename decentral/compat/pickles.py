@@ -34,6 +34,8 @@ MOVED = {
     "tools.compare.schema": "analysis.results.sweep_config",
     "tools.compare.spec": "analysis.sweeps.spec",
     "tools.report.runs": "analysis.results.runs",
+    "topology.core": "core.topology",
+    "wrapper.bucket": "sites",
     "wrapper.checks": "wrapper.core.checks",
     "wrapper.site_weights": "wrapper.site.weights",
 }

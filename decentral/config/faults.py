@@ -4,7 +4,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, create_model, model_validator
 
-from decentral.config.types import Count, Keys, PositiveInt, Probability
+from decentral.config.types import Keys
+from decentral.utils.numbers import Count, PositiveInt, Probability
 
 
 class KillFault(Keys):

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidatorFunctionWrapHandler
 
+from decentral.compat.module_paths import BEFORE_THE_CORE
 from decentral.utils.matrices import as_array
 
 _DATA = (
@@ -62,7 +63,7 @@ def name_of(value: Any) -> str:
     """
     attribute = getattr(value, "__qualname__", None)  # functions and classes have one
     module = (attribute and value.__module__) or "__main__"
-    path = f"{module}:{attribute or _description(value)}"
+    path = f"{BEFORE_THE_CORE.get(module, module)}:{attribute or _description(value)}"
     imported = sys.modules.get(module) if module != "__main__" else None
     if attribute is not None and getattr(imported, attribute, None) is value:
         return path

@@ -8,8 +8,8 @@ from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
 from decentral.config.options import validation_error
 from decentral.config.schema import Config
-from decentral.config.types import NonNegative
 from decentral.errors import UserError
+from decentral.utils.numbers import NonNegative
 
 # Takes a parameter group and a number of workers, and returns the options that change.
 Rescale = Callable[[Mapping[str, Any], int], dict[str, Any]]

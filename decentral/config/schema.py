@@ -26,24 +26,19 @@ from decentral.config.types import (
     CheckpointInterval,
     Choice,
     Component,
-    Count,
     Interval,
     Keys,
     Kind,
     Name,
     Named,
-    NonNegative,
-    Positive,
-    PositiveInt,
-    Probability,
     Section,
-    Share,
     default,
     duration_s,
 )
 from decentral.errors import UserError
 from decentral.utils.imports import can_reconfigure_nccl
 from decentral.utils.masking import masked
+from decentral.utils.numbers import Count, NonNegative, Positive, PositiveInt, Probability, Share
 
 if TYPE_CHECKING:
     import networkx as nx

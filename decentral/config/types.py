@@ -8,7 +8,6 @@ from pydantic import (
     BaseModel,
     BeforeValidator,
     ConfigDict,
-    Field,
     PlainSerializer,
     WrapValidator,
     model_serializer,
@@ -16,16 +15,8 @@ from pydantic import (
 )
 
 from decentral.config.objects import validate_name
+from decentral.utils.numbers import PositiveInt
 
-PositiveInt = Annotated[int, Field(gt=0)]
-Count = Annotated[int, Field(ge=0)]
-Probability = Annotated[float, Field(ge=0, le=1)]
-NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
-Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
-AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
-Fraction = Annotated[float, Field(ge=0, lt=1)]
-Share = Annotated[float, Field(gt=0, le=1)]
-Chance = Annotated[float, Field(ge=1e-4, le=1)]  # the probability of an event that must recur
 # A name, or a Python object that replaces it.
 Name = Annotated[str, WrapValidator(validate_name), PlainSerializer(str, return_type=str)]
 EPOCH = "epoch"

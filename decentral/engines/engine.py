@@ -8,12 +8,12 @@ from typing import Any, Protocol
 import numpy as np
 from torch import Tensor, nn
 
+from decentral.core.coordinator.failures import Failure
+from decentral.core.segment import Report, Segment
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.experiment import Experiment
-from decentral.records.failures import Failure
 from decentral.records.storage import Storage, Written
 from decentral.topology.timing.clock import Clock
-from decentral.training.segment import Report, Segment
 
 STOP_DELAY_S = 1.0  # a call of at most this duration finishes despite a request to stop
 

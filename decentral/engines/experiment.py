@@ -41,6 +41,12 @@ from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.config.user_code import check_flags
+from decentral.core.comm import Comm, accumulation_dtype
+from decentral.core.keys import Keys
+from decentral.core.layout import Layout
+from decentral.core.mixing import Mixing
+from decentral.core.synchronous import Periods, SynchronousReplica
+from decentral.core.weighting import Participation, Weighting
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.evaluation_data import EvaluationData
@@ -48,10 +54,8 @@ from decentral.engines.data.training_data import Split, TrainingData
 from decentral.engines.trial import EvaluationPlan, Trial
 from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.snapshot import DataSnapshot
-from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
-from decentral.network.mixing import Mixing
 from decentral.records.run_directory import EMA
 from decentral.tasks import (
     Reader,
@@ -70,16 +74,9 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.ema import Ema
 from decentral.training.interfaces import EditableGradient
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.changed_tensors import WorkerTensors, load_attributes
-from decentral.training.model.flat_model import (
-    FlatModel,
-    Layout,
-    float_buffers,
-    trained_parts,
-    with_queues,
-)
+from decentral.training.model.flat_model import FlatModel, float_buffers, trained_parts, with_queues
 from decentral.training.model.loss_parameters import check_loss_layers, with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_copies import (
@@ -98,8 +95,6 @@ from decentral.training.optim.parameter_groups import for_model
 from decentral.training.recovery import Repair
 from decentral.training.step_hooks import StepHooks, with_hooks
 from decentral.training.step_sender import StepSender
-from decentral.training.synchronous import Periods, SynchronousReplica
-from decentral.training.weighting import Participation, Weighting
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_LARGE_PARAMETERS = 10**7

@@ -13,6 +13,7 @@ import torch
 
 from decentral.config.schema import Config
 from decentral.config.user_code import error_with_frames, error_with_line
+from decentral.core.comm import accumulation_dtype
 from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.checks.sample_form import form_hint
 from decentral.engines.data.batch_size import processes_of
@@ -23,7 +24,6 @@ from decentral.engines.evaluation.single_process import retry_in_group
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.trial import Trial
 from decentral.errors import UserError, first_line
-from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Reader, Task
 from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.target_counts import TargetCounts

@@ -16,6 +16,8 @@ from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load, with_expanded_path
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets, snapshot_of_objects
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.time_split import TimeSplit
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
 from decentral.engines.checkpoints.model_files import read_ema, read_module, set_aside
@@ -25,7 +27,6 @@ from decentral.engines.checkpoints.resuming import Resumed, resumed_run
 from decentral.engines.checks.first_batches import check_distinct_batches, first_batches
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.loop.advice import announce, announce_evaluation
@@ -43,7 +44,6 @@ from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
-from decentral.records.time_split import TimeSplit
 from decentral.tasks import length
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.freed_memory import collect_finished_runs

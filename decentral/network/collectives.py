@@ -10,12 +10,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.core.comm import Pending, accumulation_dtype, all_finite, summed_bytes
+from decentral.core.events import all_reduce_bytes
 from decentral.errors import PeerError
-from decentral.network.comm import Pending, accumulation_dtype, all_finite, summed_bytes
 from decentral.network.headers import Partners
 from decentral.network.interfaces import Peer
 from decentral.network.transport import Receive
-from decentral.topology.timing.events import all_reduce_bytes
 
 
 class MeanExchange:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.network.comm import BLOCK_BYTES, Decode, Mix, accumulation_dtype, is_finite, nbytes
+from decentral.core.comm import BLOCK_BYTES, Decode, Mix, accumulation_dtype, is_finite, nbytes
 from decentral.network.interfaces import Peer
 from decentral.network.transport import Exchange, Receive
 from decentral.network.weighted_sum import WeightedSum

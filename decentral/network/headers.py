@@ -12,8 +12,8 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from decentral.core.mixing import Links
 from decentral.errors import UserError
-from decentral.network.mixing import Links
 from decentral.network.transport import Exchange, Transport
 
 Partners = Literal["neighbours", "group", "everyone"]  # who takes part in an exchange

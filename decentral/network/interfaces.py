@@ -5,11 +5,11 @@ from typing import Protocol
 
 from torch import Tensor
 
+from decentral.core.events import Kind
+from decentral.core.mixing import Links, Mixing
 from decentral.errors import PeerError
 from decentral.network.headers import Partners
-from decentral.network.mixing import Links, Mixing
 from decentral.network.transport import Exchange, Receive, Transport
-from decentral.topology.timing.events import Kind
 
 
 class Peer(Protocol):

@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.core.comm import PeerError
+from decentral.core.mixing import Mixing
 from decentral.errors import UserError
-from decentral.network.comm import PeerError
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.transport import Transport
 

@@ -15,12 +15,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.core.comm import Comm, Finish, Left, Mix, Pending, PendingMean, all_finite, nbytes
+from decentral.core.mixing import Links, Mixing, PerMatrix, links_of
 from decentral.errors import PeerError, UserError
 from decentral.network.collectives import DirectExchange, MeanExchange, count_all_reduce
-from decentral.network.comm import Comm, Finish, Left, Mix, Pending, PendingMean, all_finite, nbytes
 from decentral.network.gossip import InPlaceGossip, NeighbourExchange
 from decentral.network.headers import HeaderChecks, Partners
-from decentral.network.mixing import Links, Mixing, PerMatrix, links_of
 from decentral.network.relay import relay_mean_
 from decentral.network.transport import Exchange, Receive, Transport, TransportError
 from decentral.utils.states import load_safely

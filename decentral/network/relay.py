@@ -12,7 +12,7 @@ from itertools import islice
 import torch
 from torch import Tensor
 
-from decentral.network.comm import all_finite
+from decentral.core.comm import all_finite
 from decentral.network.transport import Receive
 
 MIN_PIECE_BYTES, MAX_PIECE_BYTES = 2**14, 2**20

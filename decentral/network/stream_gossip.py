@@ -6,7 +6,7 @@ If the host waited for each piece, the GPU would run out of kernels during the b
 
 from torch import Tensor
 
-from decentral.network.comm import all_finite
+from decentral.core.comm import all_finite
 from decentral.network.gossip import InPlaceGossip, Piece
 from decentral.network.interfaces import Peer
 

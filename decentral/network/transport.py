@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.network.comm import accumulation_dtype, all_finite, is_finite
+from decentral.core.comm import accumulation_dtype, all_finite, is_finite
 from decentral.network.copy_queue import CopyQueue
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.network.comm import accumulation_dtype, all_finite, masked_average
+from decentral.core.comm import accumulation_dtype, all_finite, masked_average
 
 
 class WeightedSum(NamedTuple):

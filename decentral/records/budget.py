@@ -12,9 +12,10 @@ from pydantic import ValidationError, model_validator
 
 from decentral.config.reading import load, read, to_yaml
 from decentral.config.schema import Config
-from decentral.config.types import Keys, Positive
+from decentral.config.types import Keys
 from decentral.errors import UserError
 from decentral.records.run_directory import write_atomically
+from decentral.utils.numbers import Positive
 
 FILE = "budget.yaml"
 # Keys that only describe how several workers cooperate. They are removed for one-machine runs.

@@ -14,7 +14,7 @@ from decentral.records.progress import Messages, SafeConsole, Terminal, Watcher,
 from decentral.records.signals import is_main_thread
 
 if TYPE_CHECKING:
-    from decentral.records.run_directory import Record
+    from decentral.core.coordinator.columns import Record
 
 REDRAW_S = 0.5  # minimum interval between updates of the progress display
 MAX_POINTS = 200  # per curve, because the notebook file stores every chart

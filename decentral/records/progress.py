@@ -29,7 +29,7 @@ from rich.segment import Segment
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 if TYPE_CHECKING:
-    from decentral.records.run_directory import Record
+    from decentral.core.coordinator.columns import Record
 
 LONG_S = 5.0  # without a progress bar, print a line if an evaluation takes longer than this
 PLAIN_LINES = 20  # approximate number of progress lines per run if the output is not a terminal

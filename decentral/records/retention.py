@@ -6,8 +6,9 @@ newer, complete and finite checkpoint of the same run exists.
 
 from collections.abc import Callable, Iterable
 
+from decentral.errors import StorageError
 from decentral.records.disk_space import earlier_runs_note
-from decentral.records.storage import Storage, StorageError
+from decentral.records.storage import Storage
 from decentral.utils.units import written
 
 

@@ -46,6 +46,9 @@ from decentral.config.defaults import with_earlier_defaults
 from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config, as_name
+from decentral.core.coordinator.columns import (
+    Record,
+)
 from decentral.errors import RunError, UserError
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
@@ -57,23 +60,16 @@ from decentral.utils.version import VERSION
 if TYPE_CHECKING:
     from torch import Tensor
 
-Record = dict[str, float | int | None]
 
 NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be null
 # Metrics of the averaged model on the training set. They come last in an evaluation's record.
 TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
-ROUNDS = "communication_rounds"
-PASSES = "passes"  # over the training data
 DOUBTFUL_ACCURACY = "doubtful_accuracy"  # in the summary, if the loss does not confirm the accuracy
-# The suffix of measurements that do not depend on where a record falls in the period.
-BEFORE_AVERAGE = "_before_average"
-CONSENSUS = "consensus_before_average"
 EMA = "_ema"  # the suffix of the columns of the moving average
 # Columns for monitoring, which are not ranked. In the simulator, the last three begin with `sim_`.
 GRADIENT_NORM = "gradient_norm"
 SAMPLES, TOKENS, GPU_PEAK = "samples_per_s", "tokens_per_s", "gpu_peak_gb"
-LOSS_PART = "loss_part_"  # the prefix of a loss's other scalars in training, which are not ranked
 INITIAL = "initial.json"
 INCIDENTS = "incidents.json"
 

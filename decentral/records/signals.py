@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from decentral.records.progress import Watcher
 
 if TYPE_CHECKING:
-    from decentral.records.run_directory import Record
+    from decentral.core.coordinator.columns import Record
 
 # Sent by Ctrl-C, by schedulers, and when a terminal is closed.
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

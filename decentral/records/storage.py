@@ -31,7 +31,7 @@ from typing import IO, Any, NamedTuple, Protocol, cast
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from decentral.errors import UserError
+from decentral.errors import StorageError, UserError
 from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import open_file
 from decentral.utils.masking import masked
@@ -43,10 +43,6 @@ MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead o
 BLOCK = 1 << 20  # bytes to read at once
 SHORT_PAUSES_S = (0.2, 1.0, 4.0)  # between the attempts of a request
 LONG_PAUSES_S = (*SHORT_PAUSES_S, 10.0, 15.0, 30.0, 30.0, 30.0)
-
-
-class StorageError(Exception):
-    """A file could not be written, read or used."""
 
 
 class Damaged(StorageError):

@@ -9,8 +9,9 @@ from dataclasses import asdict
 from typing import Any
 
 from decentral.config.schema import Config
-from decentral.records.failures import Failure
-from decentral.records.run_directory import TRAIN_LOSS, Record
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.failures import Failure
+from decentral.records.run_directory import TRAIN_LOSS
 from decentral.utils.version import VERSION
 
 PACKAGES = ("torch", "ray", "networkx", "numpy")

@@ -11,16 +11,11 @@ from typing import Any
 from decentral.config.changes import adjustable_values
 from decentral.config.schema import Config
 from decentral.config.storing import masks_of
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.failures import Failure
 from decentral.errors import RunError
-from decentral.records.failures import Failure
 from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import (
-    INCIDENTS,
-    Record,
-    RunDirectory,
-    open_file,
-    write_atomically,
-)
+from decentral.records.run_directory import INCIDENTS, RunDirectory, open_file, write_atomically
 from decentral.utils.masking import masked, without
 from decentral.utils.messages import keep_warning, receiver
 
@@ -165,13 +160,3 @@ def _earlier_changes(path: Path) -> list[dict[str, Any]]:
                 for each in json.loads(file.read())["changes"]
             ]
     return []
-
-
-def bytes_of_absent(recorded: int, of_present: int) -> int:
-    """Return the bytes that were sent by workers that a resumed run no longer has.
-
-    The resumed run adds this offset to `bytes_sent`, so that the total does not decrease.
-    `recorded` is what all workers had sent at the stop, and `of_present` the remaining workers'
-    part.
-    """
-    return max(0, recorded - of_present)

@@ -13,8 +13,8 @@ import torch
 from pydantic import PositiveFloat, PositiveInt
 from torch import Tensor
 
-from decentral.config.types import Probability
 from decentral.errors import UserError
+from decentral.utils.numbers import Probability
 
 _HELD_OUT = int.from_bytes(b"held out", "little")  # separates this from other uses of the seed
 MAX_COUNTS = 2**20  # entries in the table of `label_counts`, 4 MiB

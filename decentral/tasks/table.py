@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from decentral.config.options import call, split_name
-from decentral.config.types import NonNegative, PositiveInt
 from decentral.errors import UserError
 from decentral.tasks import convex
 from decentral.tasks.logistic import logistic_loss
@@ -23,6 +22,7 @@ from decentral.tasks.models import seeded
 from decentral.tasks.partition import hold_out_of_each
 from decentral.tasks.table_reader.text import Hints, label_text
 from decentral.tasks.task import Task, top1
+from decentral.utils.numbers import NonNegative, PositiveInt
 from decentral.utils.units import first_few
 
 if TYPE_CHECKING:

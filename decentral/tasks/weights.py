@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 from torch.overrides import handle_torch_function, has_torch_function
 
+from decentral.core.norms import nonzero
+
 
 class Compared(NamedTuple):
     """The arguments of a cross entropy: `scores` [..., classes] and `target` [...]."""
@@ -73,11 +75,6 @@ def mean_over_targets(total: Tensor, count: Tensor | float) -> Tensor:
     if has_torch_function((total,)):
         return handle_torch_function(mean_over_targets, (total,), total, count)
     return total / nonzero(count).to(torch.promote_types(total.dtype, torch.float32))
-
-
-def nonzero(count: Tensor) -> Tensor:
-    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
-    return count + (count == 0)
 
 
 def total_weight(target: Tensor, ignore_index: int, class_weights: Tensor | None) -> Tensor:

@@ -12,9 +12,9 @@ import networkx as nx
 from decentral.config.options import call, choose
 from decentral.config.schema import MAX_WORKERS
 from decentral.config.shipped import shipped_graph
+from decentral.core.topology import Topology
 from decentral.errors import UserError
 from decentral.topology.check import check, require, require_damped
-from decentral.topology.core import Topology
 from decentral.topology.description import describe
 from decentral.topology.draw import plot
 from decentral.topology.files import READERS, nodes_in_words, read

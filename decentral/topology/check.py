@@ -8,8 +8,8 @@ import numpy as np
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
+from decentral.core.topology import ROUND_OFF, Topology
 from decentral.errors import UserError
-from decentral.topology.core import ROUND_OFF, Topology
 from decentral.topology.spectrum import smallest_eigenvalue
 from decentral.topology.theory import momentum_growth
 

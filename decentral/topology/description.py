@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from decentral.topology.core import Topology
+from decentral.core.topology import Topology
 from decentral.topology.facts import GAMMAS, PARAMETER_BYTES, degrees_of, warn_of_unknown_columns
 from decentral.topology.theory import (
     Transient,

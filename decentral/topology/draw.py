@@ -14,8 +14,8 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.paths import expand_home
+from decentral.core.topology import Topology
 from decentral.errors import UserError
-from decentral.topology.core import Topology
 from decentral.topology.layout import place
 from decentral.topology.theory import beta
 from decentral.utils.imports import install_command

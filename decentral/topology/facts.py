@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from decentral.topology.core import Topology
+from decentral.core.topology import Topology
 from decentral.utils.messages import warn_once
 
 GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported

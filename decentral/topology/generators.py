@@ -17,9 +17,9 @@ from typing import Literal
 import networkx as nx
 
 from decentral.config.options import choose
-from decentral.config.types import PositiveInt
 from decentral.errors import UserError
 from decentral.topology import graphs, random_graphs, sequences
+from decentral.utils.numbers import PositiveInt
 
 Graphs = nx.Graph | list[nx.Graph]
 

@@ -4,10 +4,10 @@ import math
 
 import networkx as nx
 
-from decentral.config.types import PositiveInt
 from decentral.errors import UserError
 from decentral.topology.random_graphs import require_links
 from decentral.topology.sequences import log2_ceil, shifts
+from decentral.utils.numbers import PositiveInt
 
 
 def ring(n: int) -> nx.Graph:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import networkx as nx
 import numpy as np
 
+from decentral.core.topology import Topology
 from decentral.errors import UserError
-from decentral.topology.core import Topology
 
 ON_A_CIRCLE = {
     *("ring", "complete", "exponential", "one_peer_exponential", "small_world"),

@@ -7,8 +7,8 @@ import networkx as nx
 import numpy as np
 from scipy.sparse import csr_array, dia_array
 
+from decentral.core.topology import ROUND_OFF
 from decentral.errors import UserError
-from decentral.topology.core import ROUND_OFF
 from decentral.topology.link_units import convert_units
 from decentral.utils.matrices import as_array
 from decentral.utils.messages import warn_once

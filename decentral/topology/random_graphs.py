@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import networkx as nx
 
-from decentral.config.types import PositiveInt, Probability
 from decentral.errors import UserError
+from decentral.utils.numbers import PositiveInt, Probability
 
 MAX_LINKS = 5_000_000  # about 2 GB as a networkx graph
 MAX_DRAWS = 100  # attempts to draw a connected graph

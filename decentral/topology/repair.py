@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 
 import networkx as nx
 
+from decentral.core.topology import Topology
 from decentral.errors import UserError
 from decentral.topology.check import check
-from decentral.topology.core import Topology
 from decentral.topology.weights import WEIGHTS
 
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 
 import networkx as nx
 
-from decentral.config.types import PositiveInt
 from decentral.errors import UserError
+from decentral.utils.numbers import PositiveInt
 
 Weighted = list[tuple[int, int, float]]  # edges of one step, with their mixing weight
 

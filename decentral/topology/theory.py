@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy.sparse import csr_array
 
+from decentral.core.topology import Topology
 from decentral.topology import spectrum
-from decentral.topology.core import Topology
 
 MAX_EXACT_WORKERS = 400  # for effective neighbours by dense products, which take 1 s at this size
 PROBES = 16  # random vectors that estimate the slow modes, and as many for the remainder

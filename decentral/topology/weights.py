@@ -9,8 +9,8 @@ import numpy as np
 from scipy.sparse import coo_array, csr_array, identity
 from scipy.sparse.csgraph import connected_components
 
+from decentral.core.topology import ROUND_OFF
 from decentral.errors import UserError
-from decentral.topology.core import ROUND_OFF
 from decentral.utils.imports import install_command
 
 weights_error = partial(UserError, key="topology.weights")

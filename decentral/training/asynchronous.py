@@ -14,18 +14,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.network.averaging.buffers import BufferAverages, with_change
-from decentral.network.comm import Comm
+from decentral.core.averaging.buffers import BufferAverages, with_change
+from decentral.core.comm import Comm
+from decentral.core.gradient import Gradient
+from decentral.core.layout import Layout
+from decentral.core.measurements import Measurements, sketch
+from decentral.core.rule import Rule
+from decentral.core.segment import AsyncEvent, Report, Segment
+from decentral.core.stacked import StackedComm
+from decentral.core.weighting import scaled_step
 from decentral.network.matchings import Matchings
-from decentral.network.stacked import StackedComm
-from decentral.training.interfaces import Gradient, GradientOfSome
+from decentral.training.interfaces import GradientOfSome
 from decentral.training.local_optimizer import load_optimizer
-from decentral.training.measurements import Measurements, sketch
-from decentral.training.model.flat_model import Layout
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
-from decentral.training.rule import Rule
-from decentral.training.segment import AsyncEvent, Report, Segment
-from decentral.training.weighting import scaled_step
 from decentral.utils.counter_random import hash64
 
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decentral.network.comm import Comm
-from decentral.training.model.flat_model import Layout
-from decentral.training.norms import norm
+from decentral.core.comm import Comm
+from decentral.core.layout import Layout
+from decentral.core.norms import norm
 
 BROKEN_RATIO = 1e3  # differences in the data alone do not cause this ratio to the median norm
 

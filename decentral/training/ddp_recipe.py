@@ -25,13 +25,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.network.comm import Comm, accumulation_dtype
-from decentral.network.mixing import Mixing
+from decentral.core.comm import Comm, accumulation_dtype
+from decentral.core.mixing import Mixing
+from decentral.core.norms import norm
+from decentral.core.reduction import Reduction, clip_coefficient
+from decentral.core.rule import StepRule
 from decentral.topology.theory import effective_neighbours_of_method
-from decentral.training.model.gradients import Reduction, clip_coefficient
-from decentral.training.norms import norm
 from decentral.training.parameter_steps import ParameterSteps
-from decentral.training.rule import StepRule
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.utils.messages import say_once
 

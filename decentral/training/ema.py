@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.network.comm import BLOCK_BYTES, accumulation_dtype
+from decentral.core.comm import BLOCK_BYTES, accumulation_dtype
 
 MIN_BLOCK_SIZE = 2**10  # per worker; many stacked workers would otherwise get very short rows
 STATE_KEYS = "ema", "ema_buffers", "ema_weight"

@@ -1,47 +1,14 @@
 """The interfaces of a replica's components: the gradient, an average and the outer optimizer."""
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 
-from decentral.training.model.flat_model import FlatModel, Layout
-from decentral.training.model.gradients import Reduction
-from decentral.training.segment import Batches
+from decentral.core.gradient import Gradient
+from decentral.training.model.flat_model import FlatModel
 from decentral.utils.host_threads import host_threads
-
-
-class Gradient(Protocol):
-    """Computes losses and gradients at `parameters`, on a separate batch for each worker.
-
-    See module_gradient.py for one worker, and simulator/stacked_gradient.py for all workers.
-    """
-
-    parameters: Tensor  # [..., D], trained in place
-    layout: Layout  # of the model's tensors in `parameters`
-    buffers: Tensor  # [..., B], float buffers such as BatchNorm statistics; B may be 0
-    counters: dict[str, Tensor]  # integer buffers, [..., *shape]
-    batches: Batches  # which batches a step takes
-    reduction: Reduction  # how their gradients become the gradient of the step
-    measures: bool  # whether a call also computes `variance`
-    variance: Tensor | None  # [...], of the gradients of the step's batches
-
-    @property
-    def value(self) -> Tensor:
-        """The gradient that the last call computed, [..., D]."""
-        ...
-
-    def __call__(self, step: int) -> Tensor:
-        """Compute the gradient on the batch of `step`, and return the losses, [...].
-
-        The gradient is stored in `value` and in `parameters.grad`.
-        """
-        ...
-
-    def losses(self, step: int) -> Tensor:
-        """Return the losses on the batch of `step`, [...], without computing a gradient."""
-        ...
 
 
 class EditableGradient(Gradient, Protocol):
@@ -61,20 +28,6 @@ class GradientOfSome(Gradient, Protocol):
         Worker `rows[i]` uses its batch of step `steps[i]`. The gradients are stored in `value`.
         """
         ...
-
-
-class PendingAverage(NamedTuple):
-    """An average whose parts leave one after the other. It is applied whole or not at all.
-
-    Attributes:
-        parts: The ranges of the flat tensor, from its end to its beginning.
-        send: Sends one of `parts`, which must then stay unchanged.
-        finish: Waits for all parts, and replaces the tensor by the average.
-    """
-
-    parts: Sequence[slice]
-    send: Callable[[slice], None]
-    finish: Callable[[], object]
 
 
 class Outer:

@@ -17,12 +17,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.config.scaling import Rescale
-from decentral.network.comm import Comm
-from decentral.training.interfaces import Gradient
+from decentral.core.comm import Comm
+from decentral.core.gradient import Gradient
+from decentral.core.passes import Passes
+from decentral.core.segment import Segment
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
-from decentral.training.passes import Passes
-from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
 
 # The options that a schedule may change. A parameter group may also hold an optimizer's counters.

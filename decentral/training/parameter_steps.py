@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.training.model.flat_model import Layout
+from decentral.core.layout import Layout
 from decentral.training.shaped_optimizer import ShapedOptimizer, State
 
 # An optimizer that steps another tensor than x has this attribute: that tensor, and its layout.

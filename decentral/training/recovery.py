@@ -13,14 +13,14 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
-from decentral.network.checksums import checksum_bits, is_unanimous
-from decentral.network.comm import Comm
+from decentral.core.averaging.checksums import checksum_bits, is_unanimous
+from decentral.core.comm import Comm
+from decentral.core.synchronous import SynchronousReplica
 from decentral.network.peer import PeerComm
 from decentral.training.ema import Ema
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import warn
 
 

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from decentral.config.user_code import error_with_frames
+from decentral.core.segment import Segment
 from decentral.errors import RunError, UserError
 from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.outer_state import OuterState
@@ -33,7 +34,6 @@ from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.modes import mark_frozen_parts
 from decentral.training.model.module_copies import cast_module, copy_module
-from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import seed_generators
 

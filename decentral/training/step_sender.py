@@ -10,20 +10,20 @@ from functools import partial
 
 from torch import Tensor
 
+from decentral.core.averaging.models import ModelAverage, PendingAverage
+from decentral.core.comm import Averaging
+from decentral.core.replica import Replica
 from decentral.network.averaging.in_parts import GossipInParts, MeanInParts
-from decentral.network.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
+from decentral.network.averaging.models import QuantizedGossip, QuantizedMean
 from decentral.network.codecs.quantization import MessageBits
 from decentral.network.collectives import MeanExchange
-from decentral.network.comm import Averaging
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.peer import PeerComm
 from decentral.network.stream_gossip import StreamGossip
-from decentral.training.interfaces import PendingAverage
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.gradient_buckets import merge_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.range_step import RangeStep
-from decentral.training.replica import Replica
 
 
 class StepSender:

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.network.comm import Comm
-from decentral.training.interfaces import Gradient
+from decentral.core.comm import Comm
+from decentral.core.gradient import Gradient
 from decentral.training.parameter_steps import nonzero_parameters
 
 SAMPLES = 32  # numbers of each parameter that are read first, to avoid a pass over the gradient

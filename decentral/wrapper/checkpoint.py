@@ -30,9 +30,9 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from decentral.config.paths import expand_home
+from decentral.core.comm import all_finite
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
-from decentral.network.comm import all_finite
 from decentral.tasks.compiled import plain_name
 from decentral.training.model.flat_model import local
 from decentral.utils.files import atomic

@@ -17,6 +17,8 @@ from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
 from decentral.config.choices import Choices
+from decentral.core.events import consecutive_groups
+from decentral.core.segment import Segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.control_channel import ControlChannel
@@ -26,9 +28,7 @@ from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.topology import Topology
-from decentral.topology.timing.events import consecutive_groups
 from decentral.training.recovery import change_workers
-from decentral.training.segment import Segment
 from decentral.utils.messages import warn
 from decentral.wrapper.checkpoint import Stateful
 from decentral.wrapper.core.checks import replace_different

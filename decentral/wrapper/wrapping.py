@@ -16,12 +16,13 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import choose_algorithm, outer_defaults
 from decentral.config.choices import Choices
 from decentral.config.defaults import earlier_method_defaults
+from decentral.core.events import consecutive_groups
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
-from decentral.topology.timing.events import consecutive_groups
+from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
 from decentral.wrapper.advice import (
     warn_of_discarded_steps,
@@ -29,7 +30,6 @@ from decentral.wrapper.advice import (
     warn_of_unconverted_optimizer,
 )
 from decentral.wrapper.arguments import Checked, check
-from decentral.wrapper.bucket import Bucket
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.replica_groups import (

@@ -12,12 +12,13 @@ import pytest
 import torch
 
 from decentral import topology as topologies
-from decentral.algorithms.schedules import Adaptive, Every, Never
+from decentral.algorithms.schedules import Adaptive
 from decentral.algorithms.with_everyone import local_sgd, parallel_sgd
 from decentral.algorithms.with_neighbours import gossip_aga, gossip_pga, gossip_sgd
-from decentral.network.stacked import StackedComm
+from decentral.core.schedules import Every, Never
+from decentral.core.segment import Averaging, Segment
+from decentral.core.stacked import StackedComm
 from decentral.training.optim.optimizers import OPTIMIZERS
-from decentral.training.segment import Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 

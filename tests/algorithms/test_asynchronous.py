@@ -18,17 +18,17 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.rules.a2cid2 import A2CiD2
+from decentral.core.layout import Layout
+from decentral.core.mixing import Mixing
+from decentral.core.reduction import Reduction
+from decentral.core.segment import AsyncEvent, Averaging, Segment
+from decentral.core.stacked import StackedComm
 from decentral.engines.clock.event_queue import EventQueue
 from decentral.network.matchings import Matchings, acceleration, rounds
-from decentral.network.mixing import Mixing
-from decentral.network.stacked import StackedComm
 from decentral.topology.timing.timeline import Timeline
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
-from decentral.training.model.flat_model import Layout
-from decentral.training.model.gradients import Reduction
 from decentral.training.optim.lr_schedules import lr_schedule
 from decentral.training.optim.optimizers import optimizer
-from decentral.training.segment import AsyncEvent, Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic
 from tests.helpers.processes import run_on_ranks
 

@@ -11,11 +11,12 @@ from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.other_names import OTHER_NAMES
-from decentral.algorithms.schedules import AtRandom, Every
+from decentral.algorithms.schedules import AtRandom
 from decentral.algorithms.selection import choose_algorithm
 from decentral.config.reading import load, parse_overrides
+from decentral.core.schedules import Every
+from decentral.core.segment import Segment
 from decentral.engines.experiment import build
-from decentral.training.segment import Segment
 from tests.helpers.command_line import call
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 

@@ -10,13 +10,13 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
+from decentral.core.events import all_reduce_bytes
+from decentral.core.keys import Keys
+from decentral.core.segment import Segment
 from decentral.engines import timing
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
-from decentral.topology.timing.events import all_reduce_bytes
-from decentral.training.keys import Keys
 from decentral.training.model.module_gradient import ModuleGradient
-from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64, normal
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 

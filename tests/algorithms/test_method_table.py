@@ -5,9 +5,7 @@ from pathlib import Path
 import pytest
 
 from decentral.algorithms import OUTER, PRESETS, describe
-from decentral.algorithms.schedules import (
-    Never,
-)
+from decentral.core.schedules import Never
 from tests.helpers.bare_methods import ALL, bare
 from tests.helpers.command_line import call
 from tests.helpers.harness import D, N, Quadratic, ring, run

@@ -9,11 +9,9 @@ import torch
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, describe, typical
-from decentral.algorithms.schedules import (
-    Every,
-)
+from decentral.core.schedules import Every
+from decentral.core.segment import Segment
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.segment import Segment
 from tests.helpers.bare_methods import ALL, BARE, bare
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 

@@ -12,7 +12,7 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.fragments import cut_evenly, cut_shard
 from decentral.algorithms.outer import IsoLoCo, TorchOptimizer, with_equal_singular_values
-from decentral.training.segment import Averaging, Segment
+from decentral.core.segment import Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 from tests.helpers.processes import run_on_ranks
 

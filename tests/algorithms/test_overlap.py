@@ -12,19 +12,20 @@ from torch import nn
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import COMPRESSORS, PRESETS
-from decentral.algorithms.schedules import Every, Hierarchical
-from decentral.network.mixing import Mixing
+from decentral.algorithms.schedules import Hierarchical
+from decentral.core.events import consecutive_groups
+from decentral.core.keys import Keys
+from decentral.core.mixing import Mixing
+from decentral.core.schedules import Every
+from decentral.core.segment import Segment
+from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_groups
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
-from decentral.topology.timing.events import consecutive_groups
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.optim.optimizers import optimizer
 from decentral.training.recovery import Repair
-from decentral.training.segment import Segment
-from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.utils.counter_random import hash64
 from tests.helpers.harness import D, Quadratic, replica_of
 from tests.helpers.processes import run_on_ranks

@@ -9,10 +9,8 @@ import torch
 
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
-from decentral.algorithms.schedules import (
-    Every,
-)
-from decentral.training.segment import Averaging, Segment
+from decentral.core.schedules import Every
+from decentral.core.segment import Averaging, Segment
 from tests.helpers.bare_methods import bare
 from tests.helpers.harness import LR, D, N, Quadratic, local_steps, matching, replica_of, ring, run
 

@@ -5,8 +5,8 @@ import pytest
 from decentral.algorithms.early_sending import SendingPlan
 from decentral.algorithms.selection import choose_algorithm
 from decentral.config.reading import load
+from decentral.core.comm import Averaging
 from decentral.engines.clock.backward import early_sending
-from decentral.network.comm import Averaging
 
 CONFIG = {
     "workers": 4,

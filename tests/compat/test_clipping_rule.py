@@ -7,12 +7,12 @@ import pytest
 import yaml
 
 import decentral
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.analysis.results.groups import group
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.compat.clipping import KEY
+from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.errors import UserError
 from tests.helpers.runs import crash, same_model, sign, small_config
 

@@ -5,11 +5,11 @@ import json
 import pytest
 
 import decentral
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.analysis.results import alike
 from decentral.analysis.results.runs import read_all
 from decentral.compat.module_paths import with_current_paths
 from decentral.config.object_hashes import hashes_of
+from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.records import run_directory
 from decentral.training.optim.lamb import Lamb
 from tests.helpers.runs import crash, same_model, sign, small_config

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import decentral
-from decentral.engines.simulator.sites.stacked import SiteReplicas
+from decentral.sites.simulated.stacked import SiteReplicas
 from tests.compat.test_released import unpack
 from tests.released.sites import make
 

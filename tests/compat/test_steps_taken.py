@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import decentral
-from decentral.training.synchronous import SynchronousReplica
+from decentral.core.synchronous import SynchronousReplica
 from tests.helpers.runs import crash, same_model
 
 

@@ -11,8 +11,6 @@ from torch import nn
 
 import decentral
 from decentral.algorithms import PRESETS, Algorithm, Averaging
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.schedules import Never
 from decentral.analysis.results import groups
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.places import differences
@@ -20,6 +18,8 @@ from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.object_hashes import hashes_of
 from decentral.config.reading import dump, load
 from decentral.config.storing import to_json
+from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.schedules import Never
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.engines.experiment import with_defaults
 from decentral.errors import RunError, UserError

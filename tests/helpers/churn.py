@@ -24,12 +24,12 @@ import torch
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.experiment import Experiment
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.worker_modules import WorkerModules
-from decentral.training.synchronous import SynchronousReplica
 
 WORKERS = 16
 LOST = 0.05

@@ -8,17 +8,17 @@ import torch
 
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.network.stacked import StackedComm
-from decentral.topology.timing.events import consecutive_groups
+from decentral.core.events import consecutive_groups
+from decentral.core.keys import Keys
+from decentral.core.layout import Layout
+from decentral.core.reduction import Reduction
+from decentral.core.segment import Batches, Segment
+from decentral.core.stacked import StackedComm
+from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.training.clipping import Clipping
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
-from decentral.training.model.flat_model import Layout
-from decentral.training.model.gradients import Reduction
 from decentral.training.optim.optimizers import optimizer
 from decentral.training.recovery import Repair
-from decentral.training.segment import Batches, Segment
-from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.utils.counter_random import hash64
 
 N, D = 5, 3

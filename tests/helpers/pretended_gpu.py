@@ -33,8 +33,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from decentral.core import stacked
 from decentral.engines.simulator import chunked_passes
-from decentral.network import copy_queue, stacked
+from decentral.network import copy_queue
 from decentral.network.tcp import waiter
 from tests.helpers import processes
 

@@ -8,6 +8,7 @@ from datetime import timedelta
 import torch.distributed as dist
 
 from decentral.config.reading import load
+from decentral.core.segment import merge_workers
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.engine import Engine
@@ -17,7 +18,6 @@ from decentral.network.rendezvous.control_channel import ControlChannel
 from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.network.rendezvous.rendezvous_server import Participant, RendezvousServer
 from decentral.network.tcp.sockets import open_store
-from decentral.training.segment import merge_workers
 
 LOCAL = "127.0.0.1"
 

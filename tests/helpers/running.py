@@ -5,9 +5,9 @@ import signal
 from contextlib import contextmanager
 
 from decentral.config.reading import load
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.worker_start import on_worker
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.utils.messages import sent_to
 from decentral.utils.wall_clock import REAL_TIME

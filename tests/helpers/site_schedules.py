@@ -15,18 +15,17 @@ from itertools import pairwise
 import torch
 
 from decentral.algorithms.outer import diloco
-from decentral.engines.simulator.sites.simulated_store import SimulatedStore
-from decentral.engines.simulator.sites.stacked import FlatWeights
-from decentral.errors import RunError
-from decentral.records.storage import StorageError
-from decentral.wrapper.bucket import Bucket, history, joining
-from decentral.wrapper.bucket.files import RUN, FragmentFiles, create
-from decentral.wrapper.bucket.fragment import Fragment
-from decentral.wrapper.bucket.heartbeats import SiteClock
-from decentral.wrapper.bucket.manifests import Run
-from decentral.wrapper.bucket.plan import RoundPlan
-from decentral.wrapper.bucket.site import Site
-from decentral.wrapper.bucket.store import RetryingStore
+from decentral.errors import RunError, StorageError
+from decentral.sites import Bucket, history, joining
+from decentral.sites.files import RUN, FragmentFiles, create
+from decentral.sites.fragment import Fragment
+from decentral.sites.heartbeats import SiteClock
+from decentral.sites.manifests import Run
+from decentral.sites.plan import RoundPlan
+from decentral.sites.simulated.simulated_store import SimulatedStore
+from decentral.sites.simulated.stacked import FlatWeights
+from decentral.sites.site import Site
+from decentral.sites.store import RetryingStore
 
 SIZE = 7  # numbers of the model by default; one for each process
 LATER = 20

@@ -16,14 +16,14 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.faults import Fault
 from decentral.config.reading import dump, load
+from decentral.core.events import Event
+from decentral.core.mixing import Mixing
+from decentral.core.stacked import StackedComm
 from decentral.engines.experiment import build
 from decentral.network.faults import Changes, Faults
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.stacked import StackedComm
 from decentral.topology import GENERATORS, WEIGHTS, Topology
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from decentral.training.model import module_gradient
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_gradient import ModuleGradient

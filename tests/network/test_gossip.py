@@ -9,10 +9,10 @@ import torch
 import torch.distributed as dist
 
 from decentral import topology as topologies
+from decentral.core.mixing import Mixing
 from decentral.network import gossip
 from decentral.network.collectives import MeanExchange
 from decentral.network.gossip import InPlaceGossip
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.neighbours import connect_neighbours
 from decentral.network.stream_gossip import StreamGossip

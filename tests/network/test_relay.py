@@ -5,9 +5,9 @@ from unittest import mock
 import pytest
 import torch
 
-from decentral.network.checksums import checksum
+from decentral.core.averaging.checksums import checksum
+from decentral.core.stacked import StackedComm
 from decentral.network.peer import PeerComm
-from decentral.network.stacked import StackedComm
 from tests.helpers.processes import run_on_ranks
 
 NEW = torch.tensor([True, False, False, True, False])

@@ -23,8 +23,9 @@ import yaml
 import decentral
 from decentral import UserError, topology
 from decentral.config.reading import load
+from decentral.core.mixing import Mixing
+from decentral.core.segment import Averaging, Report, Segment
 from decentral.engines.experiment import build as build_experiment
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.transport import Exchange
@@ -35,7 +36,6 @@ from decentral.records.loggers import (
     read_or_create,
     scalars,
 )
-from decentral.training.segment import Averaging, Report, Segment
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import Diary, crash, rows_of

@@ -31,9 +31,10 @@ from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints
 from decentral.engines.checkpoints.resuming import MAY_CHANGE
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
+from decentral.errors import StorageError
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
-from decentral.records.storage import Storage, StorageError, load_verified
+from decentral.records.storage import Storage, load_verified
 from decentral.tasks import labels
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
 from tests.helpers.runs import (

@@ -9,9 +9,9 @@ import decentral
 from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.budget import probe_steps
 from decentral.config.reading import load
+from decentral.core.layout import Layout
 from decentral.records.budget import Budget
 from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
-from decentral.training.model.flat_model import Layout
 from decentral.training.parameter_steps import ParameterSteps
 from tests.helpers.bucketed_task import assert_same_weights
 from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RARE, RECIPE, WARMUP, by_hand

@@ -14,14 +14,14 @@ import decentral
 from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
+from decentral.core.events import consecutive_groups
+from decentral.core.mixing import Mixing
+from decentral.core.segment import Segment
+from decentral.core.stacked import StackedComm
 from decentral.network.agreement import default_store
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.stacked import StackedComm
 from decentral.network.tcp.groups import open_group, open_groups
 from decentral.network.transport import Transport
-from decentral.topology.timing.events import consecutive_groups
-from decentral.training.segment import Segment
 from tests.helpers.harness import Quadratic, replica_of, ring, run
 from tests.helpers.processes import run_on_ranks
 

@@ -9,8 +9,10 @@ import torch
 from torch import nn
 
 import decentral
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.layout import Layout
+from decentral.core.segment import Averaging, Segment
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -20,10 +22,8 @@ from decentral.network.tcp.groups import group_of_one
 from decentral.network.transport import Transport
 from decentral.training import parameter_steps
 from decentral.training.model import gradient_buckets
-from decentral.training.model.flat_model import Layout
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.parameter_groups import Combined
-from decentral.training.segment import Averaging, Segment
 from tests.helpers import experts
 from tests.helpers.experts import ADAMW, PERIOD, SGD, assert_close, config, flat, plain_loop
 from tests.helpers.processes import run_on_ranks

@@ -11,13 +11,13 @@ from torch.utils._pytree import tree_leaves
 
 import decentral
 from decentral.config.reading import load
+from decentral.core.segment import Averaging, Segment
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
 from decentral.training.optim.lamb import Lamb
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.needs_shapes import NeedsShapes
 from decentral.training.optim.own_optimizer import own_factory
-from decentral.training.segment import Averaging, Segment
 from tests.helpers.own_optimizers import MatrixDecay, Shampoo, TrustRatio
 from tests.helpers.runs import Diary, same_model
 

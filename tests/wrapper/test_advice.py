@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import nn
 
 import decentral
+from decentral.sites import joining
 from decentral.utils.messages import sent_to
-from decentral.wrapper.bucket import joining
 from decentral.wrapper.core.position import Position
 from decentral.wrapper.peers import method_state
 from tests.helpers.processes import run_on_ranks

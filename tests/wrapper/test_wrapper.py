@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.errors import StepError

@@ -5,9 +5,9 @@ import math
 import torch
 from torch import Tensor
 
+from decentral.core.rule import RuleState
 from decentral.network.matchings import Matchings, acceleration
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
-from decentral.training.rule import RuleState
 
 # The defaults of eta and alpha overflow at lower rates, at which no run has an exchange.
 MIN_EXCHANGES = 1e-100

@@ -2,8 +2,8 @@
 
 from torch import Tensor
 
+from decentral.core.rule import RuleState
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
-from decentral.training.rule import RuleState
 
 
 class ADPSGD(AsynchronousRule):

@@ -4,11 +4,12 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decentral.network.averaging.models import ModelAverage, Models, make_equal_
+from decentral.core.averaging.checksums import make_equal_
+from decentral.core.averaging.models import ModelAverage, Models
+from decentral.core.comm import Mix
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
 from decentral.network.codecs.encoding import Compressor, Whole
-from decentral.network.comm import Mix
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
 
 
 class Choco(StepRule):

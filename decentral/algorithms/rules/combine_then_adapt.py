@@ -1,7 +1,7 @@
 """Combine-then-adapt: an average, then a local step with the gradient from before the average."""
 
-from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.core.replica import Replica
+from decentral.core.rule import StepRule
 
 
 class CombineThenAdapt(StepRule):

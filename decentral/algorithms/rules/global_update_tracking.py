@@ -2,9 +2,9 @@
 
 import torch
 
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
 from decentral.errors import UserError
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
 
 
 class GlobalUpdateTracking(StepRule):

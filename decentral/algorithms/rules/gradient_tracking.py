@@ -1,7 +1,7 @@
 """Gradient tracking: each worker follows an estimate of the mean gradient of all workers."""
 
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
 
 
 class GradientTracking(StepRule):

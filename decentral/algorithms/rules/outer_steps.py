@@ -16,14 +16,15 @@ from decentral.algorithms.fragments import (
     outer_step,
     pseudo_gradient,
 )
+from decentral.core.averaging.models import Stages
+from decentral.core.comm import is_finite
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
+from decentral.core.segment import Averaging
 from decentral.errors import UserError
-from decentral.network.averaging.encoded import Stages, mean_stages
+from decentral.network.averaging.encoded import mean_stages
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole
-from decentral.network.comm import is_finite
 from decentral.training.interfaces import Outer
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
-from decentral.training.segment import Averaging
 from decentral.utils.host_threads import host_threads
 
 TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # (average, outer state) -> outer model

@@ -2,6 +2,8 @@
 
 from torch import Tensor
 
+from decentral.core.replica import Replica
+from decentral.core.rule import StepRule
 from decentral.network.averaging.encoded import (
     NOT_FINITE,
     finite_means,
@@ -12,8 +14,6 @@ from decentral.network.averaging.encoded import (
 from decentral.network.codecs.chunks import model_encoding
 from decentral.network.codecs.encoding import Encoding
 from decentral.network.codecs.quantization import MessageBits, has_feedback
-from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
 
 
 class Parallel(StepRule):

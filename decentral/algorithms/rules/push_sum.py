@@ -2,8 +2,8 @@
 
 import torch
 
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
 
 
 class PushSum(StepRule):

@@ -3,10 +3,10 @@
 import torch
 from torch import Tensor
 
-from decentral.network.comm import accumulation_dtype
-from decentral.training.replica import Replica
-from decentral.training.rule import RuleState, StepRule
-from decentral.training.segment import Averaging
+from decentral.core.comm import accumulation_dtype
+from decentral.core.replica import Replica
+from decentral.core.rule import RuleState, StepRule
+from decentral.core.segment import Averaging
 
 
 class Scaffold(StepRule):

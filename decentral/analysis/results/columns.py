@@ -12,18 +12,15 @@ import numpy as np
 
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import BEST
+from decentral.core.coordinator.columns import BEFORE_AVERAGE, CONSENSUS, LOSS_PART, ROUNDS
 from decentral.errors import UserError
 from decentral.records.directions import direction_of
 from decentral.records.run_directory import (
-    BEFORE_AVERAGE,
-    CONSENSUS,
     DISTANCE,
     EMA,
     GAP,
     GPU_PEAK,
     GRADIENT_NORM,
-    LOSS_PART,
-    ROUNDS,
     SAMPLES,
     TOKENS,
     TRAIN_LOSS,

@@ -6,11 +6,10 @@ from typing import NamedTuple
 
 from decentral.config.reading import load
 from decentral.config.schema import Config, as_name
-from decentral.errors import UserError
-from decentral.records.run_directory import Record
-from decentral.records.storage import StorageError
-from decentral.wrapper.bucket import site_table
-from decentral.wrapper.bucket.overview import Overview, mean_loss
+from decentral.core.coordinator.columns import Record
+from decentral.errors import StorageError, UserError
+from decentral.sites import site_table
+from decentral.sites.overview import Overview, mean_loss
 
 
 class Sites(NamedTuple):

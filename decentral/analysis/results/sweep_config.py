@@ -5,9 +5,10 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from decentral.config.limits import MAX_POINTS
-from decentral.config.types import Count, Keys, Positive, PositiveInt
+from decentral.config.types import Keys
 from decentral.records.budget import Budget
 from decentral.records.run_directory import GAP, TRAIN_LOSS
+from decentral.utils.numbers import Count, Positive, PositiveInt
 
 VALIDATION = "validation_"
 NO_TEST_METRIC = (

@@ -19,8 +19,8 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.length import length_keys, with_steps
 from decentral.config.reading import load
 from decentral.config.schema import Config
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import Experiment
 from decentral.engines.loop.callbacks import Progress

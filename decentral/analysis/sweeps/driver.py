@@ -67,9 +67,10 @@ from decentral.config.paths import expand_home
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.checkpoints.resuming import with_first_defaults
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.loop.advice import announce
@@ -84,7 +85,6 @@ from decentral.records.run_directory import (
     GAP,
     OUTDATED,
     TRAIN_LOSS,
-    Record,
     first_release,
     is_run,
     locked,

@@ -226,8 +226,8 @@ def launch(
         start_early(LAUNCHED)
     with without_garbage_collection():
         from decentral.config.user_code import find_function
-        from decentral.engines.launcher import launch
-        from decentral.engines.launcher.request import loop_of
+        from decentral.launcher import launch
+        from decentral.launcher.request import loop_of
 
     if words and "=" not in words[0].partition(":")[0]:
         name, *changes = words

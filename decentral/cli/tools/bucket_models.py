@@ -14,19 +14,19 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.algorithms.validation import refuse, site_errors
 from decentral.config.choices import choices_of
 from decentral.config.paths import expand_home
-from decentral.errors import RunError, UserError
+from decentral.errors import RunError, StorageError, UserError
 from decentral.records import run_directory
-from decentral.records.storage import Damaged, StorageError
+from decentral.records.storage import Damaged
+from decentral.sites import history, joining
+from decentral.sites.buffers import SharedBuffers
+from decentral.sites.files import RUN, FragmentFiles, buffers_file, read
+from decentral.sites.fragment import Fragment
+from decentral.sites.manifests import FORMAT, Buffers, Head
+from decentral.sites.model_file import state_dict_key, write_model
+from decentral.sites.store import BucketStore, RetryingStore
 from decentral.utils.messages import say, warn
 from decentral.utils.quoting import shell_words
 from decentral.utils.units import first_few, written
-from decentral.wrapper.bucket import history, joining
-from decentral.wrapper.bucket.buffers import SharedBuffers
-from decentral.wrapper.bucket.files import RUN, FragmentFiles, buffers_file, read
-from decentral.wrapper.bucket.fragment import Fragment
-from decentral.wrapper.bucket.manifests import FORMAT, Buffers, Head
-from decentral.wrapper.bucket.model_file import state_dict_key, write_model
-from decentral.wrapper.bucket.store import BucketStore, RetryingStore
 
 MODEL_COPIES = 4  # in memory: the outer model, its momentum, a round's mean, and the result
 MAX_NAMES = 12  # of buffers in a warning; the metadata of the file lists all
@@ -213,8 +213,8 @@ class _Models:
             newest = max(files.open_round() or 0, *saved) if saved else 0
             restore = partial(history.restore, files)
             if self.run.is_upgraded and (not saved or (number is not None and number < saved[0])):
-                from decentral.wrapper.bucket.format_1 import upgrade
-                from decentral.wrapper.bucket.format_1.files import Files
+                from decentral.sites.format_1 import upgrade
+                from decentral.sites.format_1.files import Files
 
                 old = Files(self._store, index)
                 restore = partial(upgrade.restore, old)

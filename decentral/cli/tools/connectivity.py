@@ -30,8 +30,7 @@ from decentral.engines.evaluation.averaged_model import (
 )
 from decentral.engines.preflight import prepare, with_evaluation
 from decentral.engines.simulator.engine import FILE
-from decentral.errors import UserError
-from decentral.records.storage import StorageError
+from decentral.errors import StorageError, UserError
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import forked_generators
 

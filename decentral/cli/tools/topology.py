@@ -5,10 +5,10 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
+from decentral.core.events import all_reduce_bytes
 from decentral.errors import UserError
 from decentral.topology import GENERATORS, Topology, beta, build, effective_neighbours
 from decentral.topology.facts import GAMMAS, PARAMETER_BYTES, degrees_of
-from decentral.topology.timing.events import all_reduce_bytes
 from decentral.topology.timing.step_times import COMPUTE_S, communication_s
 from decentral.utils.units import written
 

@@ -3,12 +3,11 @@
 import time
 from collections.abc import Callable, Iterator
 
-from decentral.errors import UserError
-from decentral.records.storage import StorageError
+from decentral.errors import StorageError, UserError
+from decentral.sites.manifests import Closed
+from decentral.sites.overview import Overview, mean_loss
+from decentral.sites.site_table import HEAD, reported_errors, rows_of
 from decentral.utils.messages import say, warn
-from decentral.wrapper.bucket.manifests import Closed
-from decentral.wrapper.bucket.overview import Overview, mean_loss
-from decentral.wrapper.bucket.site_table import HEAD, reported_errors, rows_of
 
 POLL_S = 2.0
 SITES_EVERY = 15  # polls between two reads of the sites' heartbeats

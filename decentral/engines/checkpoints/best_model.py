@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from decentral.core.coordinator.columns import Record
 from decentral.engines.checkpoints.model_files import (
     ATTRIBUTES,
     holds_attributes,
@@ -29,7 +30,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, first_line
 from decentral.records import run_directory
 from decentral.records.disk_space import note_if_full
-from decentral.records.run_directory import EMA, Record
+from decentral.records.run_directory import EMA
 from decentral.utils.messages import say, warn, warn_once
 
 INFO, PREFIX = "best.json", "best_"

@@ -29,9 +29,9 @@ from decentral.engines.checkpoints.checkpoints import (
 )
 from decentral.engines.checkpoints.lease import Lease
 from decentral.engines.checkpoints.resuming import is_of_last_step
-from decentral.errors import UserError
+from decentral.errors import StorageError, UserError
 from decentral.records.retention import remove_superseded
-from decentral.records.storage import KEY, StorageError, Written
+from decentral.records.storage import KEY, Written
 from decentral.utils.messages import warn
 from decentral.utils.quoting import shell_words
 

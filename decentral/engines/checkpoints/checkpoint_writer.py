@@ -17,21 +17,15 @@ from typing import NamedTuple
 
 from decentral.config.schema import CheckpointConfig
 from decentral.config.storing import to_json
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints import run_archive
 from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders, Contents
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints, folder_of
 from decentral.engines.checkpoints.state_files import state_bytes
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
-from decentral.errors import RunError, UserError, first_line, is_device_fault
+from decentral.errors import RunError, StorageError, UserError, first_line, is_device_fault
 from decentral.records.retention import check_room
-from decentral.records.storage import (
-    LONG_PAUSES_S,
-    SHORT_PAUSES_S,
-    StorageError,
-    Written,
-    background,
-)
+from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, Written, background
 from decentral.training.model.flat_model import dense_buffers
 from decentral.utils.messages import say_once, warn
 from decentral.utils.version import VERSION

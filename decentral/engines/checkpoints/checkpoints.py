@@ -29,11 +29,11 @@ from typing import Any, NamedTuple
 from decentral.compat import simulated_sites
 from decentral.compat.checkpoints import Origin, convert
 from decentral.config.schema import CheckpointConfig
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.data_order import UNCHANGED, DataOrder
 from decentral.engines.engine import Engine
-from decentral.errors import UserError
-from decentral.records.storage import KEY, LONG_PAUSES_S, Damaged, Storage, StorageError, Written
-from decentral.tasks.sampling.data_order import UNCHANGED, DataOrder
+from decentral.errors import StorageError, UserError
+from decentral.records.storage import KEY, LONG_PAUSES_S, Damaged, Storage, Written
 from decentral.utils.messages import warn
 from decentral.utils.version import VERSION
 

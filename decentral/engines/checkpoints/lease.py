@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 
-from decentral.errors import RunError, UserError
-from decentral.records.storage import KEY, Damaged, Storage, StorageError
+from decentral.errors import RunError, StorageError, UserError
+from decentral.records.storage import KEY, Damaged, Storage
 from decentral.utils.messages import warn
 
 FILE = "owner.json"

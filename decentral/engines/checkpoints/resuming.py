@@ -36,13 +36,13 @@ from decentral.config.reading import dump, load
 from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
 from decentral.config.storing import ObjectChanged, options_of, to_json, with_forms, with_objects
+from decentral.core.data_order import DataOrder
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
 from decentral.engines.experiment import Experiment, build, split_task
 from decentral.errors import UserError
 from decentral.records import data_files, run_directory
-from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.task import WithLoss, order_of
 from decentral.topology import read
 from decentral.training.optim.elastic_schedule import shortened_options

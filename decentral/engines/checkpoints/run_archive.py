@@ -18,11 +18,11 @@ from typing import IO, Any
 
 from decentral.compat import code_copies
 from decentral.engines.checkpoints import best_model, frozen_file, task_file
-from decentral.errors import UserError
+from decentral.errors import StorageError, UserError
 from decentral.records import run_directory
 from decentral.records.loggers import ID_FILES
 from decentral.records.run_directory import CODE, INCIDENTS, INITIAL, MAX_METRICS, open_file
-from decentral.records.storage import BLOCK, Storage, StorageError, Written, copy_file
+from decentral.records.storage import BLOCK, Storage, Written, copy_file
 from decentral.utils.masking import masked
 
 ARCHIVE, METRICS = "run.zip", "metrics.jsonl"

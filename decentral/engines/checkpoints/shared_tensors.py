@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.engines.checkpoints.state_files import state_bytes
-from decentral.records.storage import StateStorage, StorageError, Written
+from decentral.errors import StorageError
+from decentral.records.storage import StateStorage, Written
 from decentral.utils.states import MAX_SHARING
 
 MIN_BYTES = 2**16  # a smaller tensor is not worth further requests

@@ -13,12 +13,11 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from decentral.compat import workers
-from decentral.errors import first_line, is_device_fault
+from decentral.errors import StorageError, first_line, is_device_fault
 from decentral.records.storage import (
     MAX_COPY_BYTES,
     StateStorage,
     Storage,
-    StorageError,
     Written,
     background,
     copy_file,

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from decentral.core.averaging.checksums import digest
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
-from decentral.network.checksums import digest
 from decentral.tasks import Reader, Stream
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import in_memory

@@ -9,9 +9,9 @@ import numpy as np
 from decentral.algorithms import Algorithm
 from decentral.algorithms.early_sending import SendingPlan
 from decentral.config.schema import Config
+from decentral.core.comm import Averaging
+from decentral.core.events import Event
 from decentral.network.codecs.encoding import count_pieces
-from decentral.network.comm import Averaging
-from decentral.topology.timing.events import Event
 from decentral.training.model.gradient_buckets import merge_buckets, split_buckets
 
 BACKWARD = 2 / 3  # the share of a batch's time that its backward pass takes

@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from decentral.core.segment import AsyncEvent
 from decentral.topology.timing.timeline import Slice, Timeline
-from decentral.training.segment import AsyncEvent
 
 STATE = ("of_each", "started", "finished", "ahead", "planned")
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from decentral.core.segment import AsyncEvent
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.network.matchings import Matchings, rounds
 from decentral.topology.timing.timeline import Timeline
-from decentral.training.segment import AsyncEvent
 
 
 class EventQueue(EventHeap):

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from decentral.config.types import Share
 from decentral.utils.counter_random import hash64, uniform_float
+from decentral.utils.numbers import Share
 
 Sigma = Annotated[float, Field(gt=0, le=10)]  # at 10, almost all factors are below 1e-6
 Tail = Annotated[float, Field(gt=1, allow_inf_nan=False)]

@@ -12,10 +12,11 @@ from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.selection import participation_of
 from decentral.config.options import call
 from decentral.config.schema import CODEC_SHARE, Config, NetworkConfig
+from decentral.core.averaging.overlap import MAX_DELAY
+from decentral.core.events import consecutive_groups
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.clock.jitter import JITTERS, Variation
 from decentral.errors import UserError
-from decentral.network.averaging.overlap import MAX_DELAY
 from decentral.network.codecs.compression import BFloat16, Identity
 from decentral.network.codecs.encoding import count_pieces
 from decentral.network.codecs.quantization import BFLOAT16_BITS
@@ -23,7 +24,6 @@ from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.facts import warn_of_unknown_columns
 from decentral.topology.files import EDGE_ATTRIBUTES
-from decentral.topology.timing.events import consecutive_groups
 from decentral.topology.timing.links import AllReduce, Nodes, bytes_per_second, compute_scale
 from decentral.utils.messages import warn_once
 

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from decentral.core.segment import Report, Segment
 from decentral.network.matchings import Matchings, rounds
 from decentral.network.peer import PeerComm
 from decentral.training.asynchronous import AsynchronousReplica
-from decentral.training.segment import Report, Segment
 
 POLL_S = 0.002  # polling interval of a waiting thread
 SWITCH_S = 1e-4  # with Python's default, 5 ms, exchanges would fall behind short steps

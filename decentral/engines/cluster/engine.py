@@ -25,6 +25,9 @@ import numpy as np
 import ray
 from torch import Tensor, nn
 
+from decentral.core.coordinator.failures import Failure
+from decentral.core.data_order import DataOrder
+from decentral.core.segment import Report, Segment, merge_processes, merge_workers
 from decentral.engines.cluster.evaluation_suspects import Position, position_key
 from decentral.engines.cluster.poison_samples import PoisonSamples
 from decentral.engines.cluster.processes.call_errors import converting_ray_errors
@@ -50,11 +53,8 @@ from decentral.engines.cluster.worker_start import (
 from decentral.engines.engine import STOP_DELAY_S, Engine
 from decentral.engines.experiment import Experiment
 from decentral.errors import StepError, WorkerError
-from decentral.records.failures import Failure
 from decentral.records.storage import Storage, Written
 from decentral.tasks import Stream
-from decentral.tasks.sampling.data_order import DataOrder
-from decentral.training.segment import Report, Segment, merge_processes, merge_workers
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 Orders = dict[int, DataOrder]  # by the first step to which each applies

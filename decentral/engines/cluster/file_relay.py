@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import IO, Any, cast
 
+from decentral.errors import StorageError
 from decentral.network.tcp.sockets import listen
 from decentral.records.storage import (
     BLOCK,
     Aborted,
     Damaged,
     Storage,
-    StorageError,
     Written,
     background,
     load_verified,

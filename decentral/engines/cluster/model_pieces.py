@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from decentral.core.averaging.checksums import digest
 from decentral.engines.cluster.pieces import (
     PIECE_BYTES,
     Block,
@@ -19,7 +20,6 @@ from decentral.engines.cluster.pieces import (
     in_pieces,
     is_dense,
 )
-from decentral.network.checksums import digest
 
 
 class TensorSpec(NamedTuple):

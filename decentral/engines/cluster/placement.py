@@ -14,8 +14,8 @@ from scipy.sparse import coo_array, csr_array
 from scipy.sparse.csgraph import reverse_cuthill_mckee
 
 from decentral.algorithms import Algorithm
+from decentral.core.events import consecutive_groups
 from decentral.topology import Topology
-from decentral.topology.timing.events import consecutive_groups
 
 SHUFFLE_BUDGET = 1000  # maximum of (number of random starts) x (number of workers)
 ROUND_OFF = 1e-9  # tolerance when comparing sums of traffic

@@ -10,10 +10,10 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
+from decentral.core.data_order import DataOrder
+from decentral.core.segment import Segment
 from decentral.engines.experiment import Experiment
 from decentral.tasks import Stream
-from decentral.tasks.sampling.data_order import DataOrder
-from decentral.training.segment import Segment
 from decentral.utils.messages import warn
 from decentral.utils.units import first_few
 

@@ -16,12 +16,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from decentral.core.averaging.buffers import BufferAverages
+from decentral.core.averaging.checksums import checksum
+from decentral.core.comm import accumulation_dtype, is_finite
+from decentral.core.layout import Layout
 from decentral.errors import UserError
-from decentral.network.averaging.buffers import BufferAverages
-from decentral.network.checksums import checksum
-from decentral.network.comm import accumulation_dtype, is_finite
 from decentral.training.freed_memory import release_freed_memory
-from decentral.training.model.flat_model import FlatModel, Layout, copy_tensors, trained_parts
+from decentral.training.model.flat_model import FlatModel, copy_tensors, trained_parts
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES, split_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.optim.optimizers import MakeOptimizer

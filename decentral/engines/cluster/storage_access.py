@@ -13,8 +13,8 @@ from typing import Any
 
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
-from decentral.errors import UserError
-from decentral.records.storage import Damaged, Storage, StorageError, background
+from decentral.errors import StorageError, UserError
+from decentral.records.storage import Damaged, Storage, background
 from decentral.utils.messages import say
 
 PHASE = "the checkpoint"

@@ -25,8 +25,8 @@ from decentral.engines.cluster.storage_access import PHASE, StorageAccess
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_files import Route
 from decentral.engines.cluster.worker_start import on_worker
-from decentral.errors import WorkerError
-from decentral.records.storage import Storage, StorageError, Written, background
+from decentral.errors import StorageError, WorkerError
+from decentral.records.storage import Storage, Written, background
 from decentral.utils.wall_clock import WallClock
 
 POLL_S = 0.02

@@ -17,6 +17,10 @@ import torch.distributed as dist
 
 from decentral.algorithms.early_sending import LEAVE_LATE
 from decentral.config.user_code import user_traceback
+from decentral.core.data_order import DataOrder
+from decentral.core.events import consecutive_groups
+from decentral.core.segment import Report, Segment, combine_reports
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.shared_tensors import Digests, digests, file_bytes
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
@@ -39,6 +43,7 @@ from decentral.errors import (
     EvaluationError,
     EvaluationInterrupted,
     StepError,
+    StorageError,
     UserError,
     WorkerError,
     is_connection_loss,
@@ -52,18 +57,14 @@ from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
-from decentral.records.storage import StorageError, Written
+from decentral.records.storage import Written
 from decentral.tasks import Sampler, Stream
-from decentral.tasks.sampling.data_order import DataOrder
-from decentral.topology.timing.events import consecutive_groups
 from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_copies import copy_module
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.teachers import differing_on_cluster, mean_teacher
 from decentral.training.recovery import blank_state, change_workers, with_zeros
-from decentral.training.segment import Report, Segment, combine_reports
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say_once
 from decentral.utils.states import copy_to_host
 

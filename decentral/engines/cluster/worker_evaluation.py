@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.core.averaging.checksums import BLOCK_SIZE, digest
 from decentral.engines.cluster.evaluation_suspects import TEST, Position, position_key
 from decentral.engines.cluster.model_pieces import Checksums, model_pieces
 from decentral.engines.cluster.pieces import Piece
@@ -20,7 +21,6 @@ from decentral.engines.evaluation.scoring import Scores, Scoring
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted
 from decentral.inspection.snapshot import Snapshot
-from decentral.network.checksums import BLOCK_SIZE, digest
 from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.tasks import Data
 from decentral.tasks.data import samples_at, tensors_of

@@ -18,7 +18,8 @@ from decentral.engines.checkpoints.state_files import (
     start_writing,
 )
 from decentral.engines.cluster.file_relay import RelayedStorage
-from decentral.records.storage import StateStorage, Storage, StorageError, Written, background
+from decentral.errors import StorageError
+from decentral.records.storage import StateStorage, Storage, Written, background
 from decentral.training.ema import merged_state
 
 

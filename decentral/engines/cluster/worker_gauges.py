@@ -4,8 +4,8 @@ import math
 
 import numpy as np
 
+from decentral.core.segment import Report, Segment
 from decentral.records.loggers.ray import Gauges
-from decentral.training.segment import Report, Segment
 
 WORKER_GAUGES = {
     "loss": "training loss, mean over the steps since the last record",

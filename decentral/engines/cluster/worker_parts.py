@@ -11,6 +11,8 @@ import torch.distributed as dist
 from decentral.algorithms.early_sending import SendingPlan, early_message
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.core.data_order import DataOrder
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
 from decentral.engines.cluster.replicated_model import (
     ReplicatedGradient,
@@ -24,7 +26,6 @@ from decentral.errors import UserError
 from decentral.network.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
-from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import FlatModel, with_queues
@@ -34,7 +35,6 @@ from decentral.training.model.trials import restoring_module
 from decentral.training.optim.optimizers import factories, needs_whole_parameters
 from decentral.training.optim.parameter_groups import for_model
 from decentral.training.step_sender import StepSender
-from decentral.training.synchronous import SynchronousReplica
 
 
 def build_model(

@@ -9,9 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from decentral.config.user_code import user_traceback
-from decentral.engines.coordinator.before_average import BeforeAverage
+from decentral.core.coordinator.before_average import BeforeAverage
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.training_time import TrainingTime
 from decentral.engines.coordinator.progress import RunProgress
-from decentral.engines.coordinator.training_time import TrainingTime
 from decentral.engines.engine import Engine
 from decentral.engines.evaluation import own_models
 from decentral.engines.evaluation.criterion import KEY, criterion_of
@@ -20,7 +21,7 @@ from decentral.engines.evaluation.optimality import optimality_of
 from decentral.engines.evaluation.scoring import FailedValue
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
-from decentral.records.run_directory import EMA, OF_TRAINING, TRAIN_LOSS, Record
+from decentral.records.run_directory import EMA, OF_TRAINING, TRAIN_LOSS
 from decentral.records.summary import has_diverged
 from decentral.utils.messages import say_once, warn
 

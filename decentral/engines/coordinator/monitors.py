@@ -5,11 +5,12 @@ from dataclasses import astuple, dataclass
 import numpy as np
 import torch
 
+from decentral.core.coordinator.columns import Record
+from decentral.core.measurements import mean_of_finite
+from decentral.core.pace import trains
+from decentral.core.segment import Report, Segment
 from decentral.engines.experiment import Experiment
-from decentral.records.run_directory import GPU_PEAK, GRADIENT_NORM, SAMPLES, TOKENS, Record
-from decentral.topology.timing.pace import trains
-from decentral.training.measurements import mean_of_finite
-from decentral.training.segment import Report, Segment
+from decentral.records.run_directory import GPU_PEAK, GRADIENT_NORM, SAMPLES, TOKENS
 
 UNKNOWN_S = -1.0
 

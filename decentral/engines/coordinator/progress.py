@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from decentral.config.epochs import schedules_epochs, steps_for_samples
 from decentral.config.schema import Config
 from decentral.config.types import OneEpoch
-from decentral.tasks.sampling.data_order import DataOrder
-from decentral.training.segment import Plan
+from decentral.core.data_order import DataOrder
+from decentral.core.segment import Plan
 from decentral.utils.messages import warn_once
 
 

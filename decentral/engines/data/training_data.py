@@ -12,6 +12,7 @@ from torch import Tensor
 
 from decentral.config.epochs import steps_for_samples
 from decentral.config.schema import Config
+from decentral.core.data_order import DataOrder
 from decentral.engines.data.batch_size import processes_of
 from decentral.tasks import (
     Data,
@@ -25,12 +26,7 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import split_data
 from decentral.tasks.data import as_labels
-from decentral.tasks.sampling.data_order import (
-    DataOrder,
-    OrderSampler,
-    QueueSampler,
-    SampleQueue,
-)
+from decentral.tasks.sampling.data_order import OrderSampler, QueueSampler, SampleQueue
 from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of
 

@@ -7,12 +7,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from decentral.core.averaging.checksums import is_equal
+from decentral.core.synchronous import SynchronousReplica
+from decentral.core.weighting import start_weighted_mean
 from decentral.engines.evaluation.scoring import BeforeBatch, Scores, Scoring, named_total
 from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.network.averaging.models import mean_model
-from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch, length
 from decentral.training.asynchronous import AsynchronousReplica
@@ -20,8 +22,6 @@ from decentral.training.model.changed_tensors import changed_attributes, load_at
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.model.trials import restoring_module
-from decentral.training.synchronous import SynchronousReplica
-from decentral.training.weighting import start_weighted_mean
 from decentral.utils.counter_random import hash64, shuffled
 from decentral.utils.generators import forked_generators, seed_generators
 

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from decentral.config.user_code import error_with_line
+from decentral.core.averaging.checksums import digest
 from decentral.engines.evaluation.own_models import count_test_parts
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.inspection.object_walk import walk
-from decentral.network.checksums import digest
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Collator
 from decentral.tasks.batches.nests import nodes, tensors_in

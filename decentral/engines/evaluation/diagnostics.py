@@ -14,11 +14,11 @@ from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 from torch import Tensor
 
 from decentral.config.schema import DiagnosticsConfig
+from decentral.core.comm import accumulation_dtype
+from decentral.core.measurements import squared_norm
 from decentral.engines.evaluation.objective import Objective, fixed_sample, weighted_parts
 from decentral.engines.experiment import Experiment
-from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
-from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import FlatModel, with_queues

@@ -11,10 +11,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decentral.core.coordinator.columns import BEFORE_AVERAGE
 from decentral.engines.evaluation.scoring import BeforeBatch, Scoring
 from decentral.engines.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
-from decentral.records.run_directory import BEFORE_AVERAGE
 from decentral.tasks import length
 from decentral.tasks.own_test import random_parts
 from decentral.training.model.flat_model import FlatModel

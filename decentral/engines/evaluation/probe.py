@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from decentral.core.averaging.checksums import digest
 from decentral.engines.evaluation.batch_size import (
     LargestTensor,
     blaming,
@@ -41,7 +42,6 @@ from decentral.engines.evaluation.scoring import (
 from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
-from decentral.network.checksums import digest
 from decentral.records.run_directory import EMA
 from decentral.tasks import Data, Task
 from decentral.tasks.data import is_collated

@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decentral.core.coordinator.columns import Record
 from decentral.engines.loop.threads import in_callback
 from decentral.errors import UserError
-from decentral.records.run_directory import Record
 from decentral.training.model.module_copies import with_one_dtype
 from decentral.utils.messages import warn
 

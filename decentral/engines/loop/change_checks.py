@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checks.lost_changes import LostChanges
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.tasks import Stream
 

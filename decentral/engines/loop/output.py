@@ -9,6 +9,8 @@ from typing import Any
 
 from torch import nn
 
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
@@ -19,14 +21,12 @@ from decentral.engines.checkpoints.model_files import (
     set_other_attributes_aside,
     states_by_file,
 )
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
 from decentral.records import data_files, run_directory
 from decentral.records.disk_space import note_if_full
-from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
 from decentral.tasks.task import WithLoss
 from decentral.topology.timing.timeline import Timeline

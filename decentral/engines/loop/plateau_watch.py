@@ -7,10 +7,11 @@ from functools import partial
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from decentral.core.coordinator.columns import Record
 from decentral.engines.evaluation.criterion import KEY, criterion_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
-from decentral.records.run_directory import TRAIN_LOSS, Record
+from decentral.records.run_directory import TRAIN_LOSS
 from decentral.training.optim.lr_schedules import COMMON, timing_of
 from decentral.training.optim.plateau import PLATEAU, Plateau
 

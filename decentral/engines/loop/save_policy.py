@@ -5,8 +5,8 @@ saver.py asks this policy whenever the workers pause, and checkpoint_writer.py w
 
 from enum import Enum, auto
 
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.loop.lifecycle import State
 from decentral.records.checkpoint_timer import CheckpointTimer

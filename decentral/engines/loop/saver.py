@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.loop.lifecycle import State
 from decentral.engines.loop.output import Output

@@ -10,8 +10,10 @@ from contextlib import suppress
 
 from torch import nn
 
+from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.time_split import UploadDelay
 from decentral.engines.checkpoints.lease import TakenOver
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.loop.callbacks import Callback, Callbacks
 from decentral.engines.loop.change_checks import ChangeChecks
@@ -22,9 +24,7 @@ from decentral.engines.loop.saver import Saver
 from decentral.engines.loop.threads import in_callback
 from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
-from decentral.records.time_split import UploadDelay
 from decentral.tasks.task import model_and_loss
 from decentral.utils.messages import say
 

@@ -16,12 +16,12 @@ from decentral.algorithms.validation import (
     task_errors,
 )
 from decentral.config.reading import load
+from decentral.core.segment import Report
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
 from decentral.engines.loop.waiting_causes import MAX_WAITING_SHARE, Cause, Waits
 from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.tasks.data import in_memory
-from decentral.training.segment import Report
 from decentral.utils.messages import say
 
 WARM_UP_STEPS = 10

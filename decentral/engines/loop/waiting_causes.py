@@ -10,10 +10,10 @@ from enum import Enum, auto
 
 import numpy as np
 
+from decentral.core.events import Event, consecutive_groups
+from decentral.core.segment import Report
 from decentral.engines.experiment import Experiment
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event, consecutive_groups
-from decentral.training.segment import Report
 
 MAX_WAITING_SHARE = 0.2
 # A worker counts as slow if its mean step time exceeds that of all workers by this many standard

@@ -16,6 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.user_code import user_function
+from decentral.core.data_order import DataOrder
+from decentral.core.events import consecutive_groups
+from decentral.core.segment import Report, Segment
+from decentral.core.stacked import StackedComm
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoints import with_current_sites
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
@@ -44,12 +49,9 @@ from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
 from decentral.errors import EvaluationInterrupted
-from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.tasks import Reader, Sampler
-from decentral.tasks.sampling.data_order import DataOrder
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import consecutive_groups
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
@@ -57,8 +59,6 @@ from decentral.training.model.changed_tensors import ChangedTensors, WorkerTenso
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.model.teachers import differing_in_simulator, holding_teacher, mean_teacher
 from decentral.training.recovery import change_workers, rows_of
-from decentral.training.segment import Report, Segment
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.states import copy_to_host
 
 log = logging.getLogger(__name__)
@@ -102,7 +102,7 @@ class Simulator(Engine):
         """Build the queue of the simulated sites, if workers exchange through a bucket."""
         if self.experiment.config.over is None:
             return None
-        from decentral.engines.simulator.sites import building
+        from decentral.sites.simulated import building
 
         assert isinstance(self.replica, StackedReplicas)
         return building.queue_of(self.experiment, self.replica, clock)
@@ -144,7 +144,7 @@ class Simulator(Engine):
                 "estimates_consensus": experiment.estimates_consensus,
             }
             if config.over is not None:
-                from decentral.engines.simulator.sites import building
+                from decentral.sites.simulated import building
 
                 return building.replicas_of(experiment, *parts, *factories, **options)
             return StackedReplicas(

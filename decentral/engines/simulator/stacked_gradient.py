@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentral.core.segment import Batches
 from decentral.engines.simulator.choice_of_path import (
     Shortcut,
     choose_shortcut,
@@ -37,7 +38,6 @@ from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
-from decentral.training.segment import Batches
 from decentral.training.step_hooks import Edit
 from decentral.utils.messages import say_once, warn
 

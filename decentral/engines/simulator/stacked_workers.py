@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.core.measurements import squared_norm
+from decentral.core.norms import nonzero
+from decentral.core.reduction import Reduction
 from decentral.engines.simulator.stacked_batches import Selection
-from decentral.tasks.weights import nonzero
-from decentral.training.measurements import squared_norm
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
-from decentral.training.model.gradients import Reduction
 from decentral.training.model.module_pass import PassResults
 
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch

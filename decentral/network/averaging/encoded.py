@@ -5,13 +5,14 @@ Receivers check that once for a message, instead of waiting for the GPU after ea
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
+from decentral.core.averaging.models import Stages
+from decentral.core.comm import Comm, Pending, is_finite
 from decentral.errors import PeerError
 from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.encoding import (
@@ -23,7 +24,6 @@ from decentral.network.codecs.encoding import (
     encoding_for_mean,
     ordered_mean,
 )
-from decentral.network.comm import Comm, Pending, is_finite
 
 MAX_MAGNITUDE = 1e15  # of a value; above it, the quantizer's norms may overflow
 NOT_FINITE = 255  # the marker that decodes to NaN
@@ -47,43 +47,6 @@ class Exchanges(Protocol):
     def start_gather(self, message: Tensor, step: int) -> Pending:
         """Start an all-gather of `message`. The result holds the message of every worker."""
         ...
-
-
-@dataclass
-class Stages:
-    """An exchange of one stage, or of two if there is a `reduce`. Calling it returns its result.
-
-    Attributes:
-        messages: What each stage so far sends. A checkpoint needs nothing else.
-        start: Starts sending the last of the messages in a step, and returns a function that waits.
-        reduce: Turns the result of the first stage into the message of the second.
-        wait: Waits for the current stage. None until that stage has started.
-    """
-
-    messages: list[Tensor]
-    start: Callable[[list[Tensor], int], Callable[[], Any]]
-    reduce: Callable[[Any], Tensor] | None = None
-    wait: Callable[[], Any] | None = None
-
-    def send(self, step: int) -> Stages:
-        """Start the current stage, unless it has started."""
-        self.wait = self.wait or self.start(self.messages, step)
-        return self
-
-    def advance(self) -> Stages:
-        """Finish the first of two stages, and prepare the second."""
-        if self.reduce is not None and len(self.messages) == 1:
-            self.messages.append(self.reduce(self()))
-        return self
-
-    def run(self, step: int) -> Any:
-        """Run all remaining stages, and return the result."""
-        return self.send(step).advance().send(step)()
-
-    def __call__(self) -> Any:
-        wait, self.wait = self.wait, None
-        assert wait is not None, "`send` comes first"
-        return wait()
 
 
 def mean_stages(

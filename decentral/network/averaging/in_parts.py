@@ -17,9 +17,9 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from decentral.core.averaging.models import Models, Stages
 from decentral.network.averaging.encoded import (
     NOT_FINITE,
-    Stages,
     has_marker,
     is_unsound,
     keeping_marker,
@@ -27,7 +27,7 @@ from decentral.network.averaging.encoded import (
     mean_stages,
     weighted_mean,
 )
-from decentral.network.averaging.models import Models, QuantizedGossip, add_to_anchor_
+from decentral.network.averaging.models import QuantizedGossip, add_to_anchor_
 from decentral.network.codecs.chunks import Chunk, model_encoding, split_model
 from decentral.network.codecs.encoding import Encoding, count_pieces, ordered_mean
 from decentral.network.codecs.quantization import MessageBits, has_feedback

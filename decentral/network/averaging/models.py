@@ -16,20 +16,19 @@ A worker whose weights a script has replaced sends a marker as q_i = 0, and igno
 workers see the marker in the next global average, and take an exact one instead, as the new anchor.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
-from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from decentral.core.averaging.models import ModelAverage, Models, Stages
+from decentral.core.comm import Averaging, Mix, identity, is_finite, nbytes
 from decentral.network.averaging.encoded import (
     NOT_FINITE,
     REPLACED,
-    Stages,
     finite_means,
     has_marker,
     is_unsound,
@@ -38,55 +37,13 @@ from decentral.network.averaging.encoded import (
     means_with_feedback,
     weighted_mean,
 )
-from decentral.network.averaging.error_feedback import ErrorFeedback
-from decentral.network.checksums import is_equal
 from decentral.network.codecs.chunks import model_encoding, split_model
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.network.codecs.quantization import MessageBits, has_feedback
-from decentral.network.comm import Averaging, Comm, Mix, Pending, identity, is_finite, nbytes
 from decentral.network.gossip import block_size
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
 MAX_WHOLE_BYTES = 2**23  # gossip averages models up to this size in one piece, which is faster
-
-
-class Models(NamedTuple):
-    """The tensors that an average reads and writes, and the connection that it uses."""
-
-    x: Tensor  # [..., D]
-    anchor: Tensor  # like x, or empty
-    state: dict[str, Tensor]  # of the step rule
-    is_replaced: Tensor  # bool [...]: whether a script has replaced x
-    shapes: tuple[torch.Size, ...]  # of the tensors in x
-    weights: Tensor | None  # of all workers in a global mean, float32 [n, 1]
-    comm: Comm
-    step: int
-    key: Callable[[], Tensor]  # returns random bits for a codec
-    start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
-    errors: ErrorFeedback  # of the last quantized global average
-
-
-class ModelAverage(ABC):
-    """One kind of average. It has no state: the `Stages` of its `exchange` hold the messages."""
-
-    @abstractmethod
-    def encode(self, models: Models) -> Tensor:
-        """Return the message of the first stage, which shares no memory with the model."""
-
-    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
-        """Return the exchange of `messages`, by default with the neighbours."""
-        return Stages(messages, lambda sent, step: models.comm.start_gossip(sent[-1], step))
-
-    @abstractmethod
-    def apply(self, models: Models, sent: Tensor, received: Any) -> None:
-        """Update the model, given the first stage's message and the last stage's result."""
-
-    def run(self, models: Models) -> None:
-        """Run all stages now. If an exchange fails, the model stays unchanged."""
-        if models.comm.n > 1 and models.x.numel():
-            received = self.exchange(models, [sent := self.encode(models)]).run(models.step)
-            if models.comm.failure is None:
-                self.apply(models, sent, received)
 
 
 @dataclass
@@ -258,16 +215,6 @@ def mean_model(models: Models, bits: MessageBits, step: int) -> Tensor:
             for part, m in zip(encoding.parts, means, strict=True):
                 part.write(encoding.read(part, model) + m, model)
     return model
-
-
-def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
-    """Replace `v`, [..., D], by its mean over all workers unless it is equal on all. Return `v`.
-
-    Workers first compare a checksum, so equal tensors are not sent. The traffic is not counted.
-    """
-    if not is_equal(v, comm, step):
-        v.copy_(comm.mean(v, step, counted=False))
-    return v
 
 
 def _encode_whole(models: Models) -> Tensor:

@@ -10,10 +10,10 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decentral.config.types import Share
 from decentral.network.codecs.encoding import Compressor
 from decentral.network.codecs.quantization import Bits, Quantizer
 from decentral.utils.counter_random import hash64
+from decentral.utils.numbers import Share
 
 
 class Identity(Compressor):

@@ -10,7 +10,7 @@ from functools import partial
 import torch
 from scipy.sparse import csr_array
 
-from decentral.network.mixing import Links, links_of
+from decentral.core.mixing import Links, links_of
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.waiter import Disconnected
 from decentral.network.timeout import FixedTimeout

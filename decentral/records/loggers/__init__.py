@@ -15,8 +15,9 @@ from typing import Any, Protocol
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
 from decentral.config.storing import with_names
+from decentral.core.coordinator.columns import Record
 from decentral.errors import UserError
-from decentral.records.run_directory import Record, open_file, write_atomically
+from decentral.records.run_directory import open_file, write_atomically
 from decentral.utils.imports import install_command
 from decentral.utils.masking import masked
 from decentral.utils.messages import receiver, say, warn

@@ -17,8 +17,8 @@ from mlflow.exceptions import MlflowException
 
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
+from decentral.core.coordinator.columns import Record
 from decentral.records.loggers import escaped, hyperparameters, read_or_create, scalars
-from decentral.records.run_directory import Record
 
 STATUS = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 SQLITE = "sqlite:///"

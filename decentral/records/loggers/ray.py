@@ -13,9 +13,9 @@ import ray
 from ray.util.metrics import Gauge
 
 from decentral.config.schema import Config
+from decentral.core.coordinator.columns import Record
 from decentral.errors import UserError
 from decentral.records.loggers import escaped, scalars
-from decentral.records.run_directory import Record
 
 REPEAT_S = 1.0
 

@@ -8,8 +8,8 @@ from torch.utils.tensorboard.summary import hparams
 
 from decentral.config.reading import dump
 from decentral.config.schema import Config
+from decentral.core.coordinator.columns import Record
 from decentral.records.loggers import hyperparameters, scalars
-from decentral.records.run_directory import Record
 
 FLUSH_S = 5
 COMPARED = ("loss", "consensus_distance", "eval_loss", "eval_accuracy")  # in the HParams tab

@@ -14,8 +14,8 @@ from typing import Literal
 import wandb
 
 from decentral.config.schema import Config
+from decentral.core.coordinator.columns import Record
 from decentral.records.loggers import read_or_create, scalars, shown_config
-from decentral.records.run_directory import Record
 from decentral.utils.quoting import shell_words
 
 VARIABLES = {"project": "WANDB_PROJECT", "entity": "WANDB_ENTITY", "group": "WANDB_RUN_GROUP"}

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any
 import networkx as nx
 import numpy as np
 
-from decentral.topology.core import Topology
-from decentral.topology.timing.events import Event, consecutive_groups
+from decentral.core.events import Event, consecutive_groups
+from decentral.core.pace import trains
+from decentral.core.topology import Topology
 from decentral.topology.timing.gossip import GossipStep
 from decentral.topology.timing.links import RING, AllReduce, Links, Nodes
-from decentral.topology.timing.pace import trains
 from decentral.topology.timing.tcp import halvings
 from decentral.topology.timing.timeline import Slice, Timeline
 
 if TYPE_CHECKING:  # these import torch, which `decentral topology` does not need
+    from decentral.core.weighting import Participation
     from decentral.engines.clock.backward import EarlySending
     from decentral.engines.clock.jitter import Variation
     from decentral.network.faults import Faults, MessageFaults
-    from decentral.training.weighting import Participation
 
 RECENT_STEPS = 4  # an exchange beside others finishes within this number of steps
 

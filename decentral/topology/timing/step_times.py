@@ -4,9 +4,9 @@ import math
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from decentral.topology.core import Topology
+from decentral.core.events import Event
+from decentral.core.topology import Topology
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from decentral.topology.timing.links import bytes_per_second, compute_scale
 
 SETTLING_STEPS = 64  # the clock reaches a steady pace after these, or after n if that is fewer

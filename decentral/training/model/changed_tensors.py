@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.compat.workers import with_current_paths
+from decentral.core.averaging.checksums import digest
+from decentral.core.comm import all_finite
 from decentral.inspection.snapshot import Snapshot
-from decentral.network.checksums import digest
-from decentral.network.comm import all_finite
 from decentral.tasks.task import OWN_FUNCTIONS, functions_of
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import (

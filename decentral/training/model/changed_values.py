@@ -34,9 +34,9 @@ from torch import Tensor, nn
 from torch.distributions import Distribution
 from torch.utils.data import Dataset
 
+from decentral.core.averaging.checksums import digest
 from decentral.inspection.object_walk import MAX_ITEMS, PLAIN, TORCH_ATTRIBUTES
 from decentral.inspection.snapshot import NOT_STATE, is_library_class
-from decentral.network.checksums import digest
 from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent

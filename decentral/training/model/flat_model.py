@@ -1,8 +1,6 @@
 """A module whose parameters and float buffers are stored in flat vectors."""
 
 import copy
-import itertools
-import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from decentral.core.layout import Layout
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import map_leaves, moved
 from decentral.tasks.task import functions_of, model_and_loss
@@ -24,43 +23,6 @@ from decentral.utils.states import copy_to_host
 
 type Tensors = tuple[Tensor, ...]
 QUEUES = "_decentral_queues"  # the attribute of a model that names its queues
-
-
-class Layout:
-    """The positions of named tensors that are concatenated into a flat vector."""
-
-    def __init__(self, tensors: Mapping[str, Tensor]):
-        self.shapes = {name: tensor.shape for name, tensor in tensors.items()}
-        self.size = sum(tensor.numel() for tensor in tensors.values())
-
-    def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """Return a view [..., *shape] of `flat`, [..., D], for each name."""
-        views, start = {}, 0
-        for name, shape in self.shapes.items():
-            stop = start + math.prod(shape)
-            views[name] = flat[..., start:stop].unflatten(-1, shape or (1,))
-            if not shape:
-                views[name] = views[name].squeeze(-1)
-            start = stop
-        return views
-
-    def name_at(self, place: int) -> str:
-        """Return the name of the tensor that contains index `place` of the flat vector."""
-        stops = itertools.accumulate(map(math.prod, self.shapes.values()))
-        return next(name for name, stop in zip(self.shapes, stops, strict=True) if place < stop)
-
-    def sizes(self, start: int, stop: int) -> list[int]:
-        """Cut the index range [start, stop) at tensor boundaries, and return the parts' sizes."""
-        ends = itertools.accumulate(map(math.prod, self.shapes.values()))
-        cuts = [start, *(end for end in ends if start < end < stop), stop]
-        return [after - before for before, after in itertools.pairwise(cuts) if before < after]
-
-    def flatten(self, tensors: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
-        """Copy the tensors into a new flat vector, [D]."""
-        flat = torch.empty(self.size, dtype=dtype)
-        for name, view in self.views(flat).items():
-            view.copy_(tensors[name].detach())
-        return flat
 
 
 class FlatModel:

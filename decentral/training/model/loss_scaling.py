@@ -8,7 +8,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decentral.network.comm import is_finite
+from decentral.core.comm import is_finite
 
 INITIAL_SCALE = 2.0**16
 MIN_SCALE = 2.0**-24  # a scale of 0 could never grow again

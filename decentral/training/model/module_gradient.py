@@ -13,21 +13,22 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from decentral.network.comm import accumulation_dtype
+from decentral.core.comm import accumulation_dtype
+from decentral.core.measurements import squared_norm
+from decentral.core.norms import nonzero
+from decentral.core.reduction import Reduction
+from decentral.core.segment import Batches
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
 from decentral.tasks.task import WithLoss, model_and_loss
-from decentral.tasks.weights import nonzero
-from decentral.training.measurements import squared_norm
 from decentral.training.model.background import Background
 from decentral.training.model.flat_model import FlatModel, copy_gradients, local
 from decentral.training.model.gradient_buckets import GradientBuckets
 from decentral.training.model.gradient_usage import GradientUsage
-from decentral.training.model.gradients import Reduction, gradient_variance
+from decentral.training.model.gradients import gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
-from decentral.training.segment import Batches
 from decentral.utils.dtypes import by_dtype
 
 LARGE_BYTES = 2**19  # to zero a gradient of this size takes a CPU longer than to call a hook

@@ -9,10 +9,11 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from decentral.network.averaging.buffers import BufferAverages, Mean
-from decentral.network.checksums import checksum_bits, is_unanimous
-from decentral.network.comm import Comm
-from decentral.training.model.flat_model import Layout, copy_tensors, local
+from decentral.core.averaging.buffers import BufferAverages, Mean
+from decentral.core.averaging.checksums import checksum_bits, is_unanimous
+from decentral.core.comm import Comm
+from decentral.core.layout import Layout
+from decentral.training.model.flat_model import copy_tensors, local
 
 
 def differing_on_cluster(module: nn.Module, comm: Comm, step: int) -> dict[str, Tensor]:

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from decentral.config.types import Fraction, NonNegative
+from decentral.utils.numbers import Fraction, NonNegative
 
 
 class Lion(torch.optim.Optimizer):

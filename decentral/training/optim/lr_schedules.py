@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
-from decentral.config.types import EPOCH, Probability, Share
+from decentral.config.types import EPOCH
 from decentral.errors import UserError
 from decentral.training.optim.optimizers import MakeOptimizer
 from decentral.training.optim.own_schedule import (
@@ -24,6 +24,7 @@ from decentral.training.optim.own_schedule import (
     without_own_warmup,
 )
 from decentral.training.optim.plateau import PLATEAU, Plateau
+from decentral.utils.numbers import Probability, Share
 from decentral.utils.signatures import signature
 
 MAX_CHECKED_STEPS = 100_000  # whenever a config is built; schedule_preview.py checks more

@@ -6,7 +6,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from decentral.config.types import Fraction, NonNegative
+from decentral.utils.numbers import Fraction, NonNegative
 
 A, B, C = 3.4445, -4.7750, 2.0315  # from Jordan et al., to raise small singular values fastest
 ITERATIONS = 5

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import torch
 from pydantic import Field
 
-from decentral.config.types import Count, NonNegative
+from decentral.utils.numbers import Count, NonNegative
 
 PLATEAU = "plateau"
 

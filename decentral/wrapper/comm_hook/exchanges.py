@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.core.comm import Pending
 from decentral.errors import PeerError
-from decentral.network.comm import Pending
 from decentral.network.tcp import gloo
 
 TAG = 0x7164  # keeps these messages apart from a script's own `send` and `recv`

@@ -18,12 +18,13 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torch.nn.parallel import DistributedDataParallel
 
+from decentral.core.comm import BLOCK_BYTES
+from decentral.core.layout import Layout
+from decentral.core.reduction import Reduction
+from decentral.core.segment import Batches
 from decentral.errors import UserError
-from decentral.network.comm import BLOCK_BYTES
 from decentral.tasks.compiled import plain_name
-from decentral.training.model.flat_model import Layout, local
-from decentral.training.model.gradients import Reduction
-from decentral.training.segment import Batches
+from decentral.training.model.flat_model import local
 from decentral.utils.counter_random import hash64
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decentral.algorithms.schedules import Schedule
+from decentral.core.schedules import Schedule
 from decentral.errors import UserError
 
 HEADER_LENGTH = 8  # entries of a `Position.tensor` that precede the schedule's state

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from decentral.core.mixing import Mixing
 from decentral.errors import UserError
 from decentral.network.agreement import default_store, gather
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
-from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import (

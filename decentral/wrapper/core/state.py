@@ -19,9 +19,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint import DefaultSavePlanner
 
+from decentral.core.averaging import overlap
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError, set_existing
-from decentral.network.averaging import error_feedback, overlap
-from decentral.training.synchronous import SynchronousReplica
+from decentral.network.averaging import error_feedback
 from decentral.wrapper.core.model import UserModel, shaped_like
 from decentral.wrapper.core.position import has_begun, survives_rounding
 

@@ -9,8 +9,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decentral.core.synchronous import SynchronousReplica
 from decentral.network.peer import PeerComm
-from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel
 

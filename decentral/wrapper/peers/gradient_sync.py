@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
+from decentral.core.synchronous import SynchronousReplica
 from decentral.network.peer import PeerComm
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say
 from decentral.wrapper.core.backward import BackwardHooks, unwatch
 from decentral.wrapper.core.checks import have_same_gradients

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from decentral.core.comm import all_finite
+from decentral.core.measurements import sketch
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
-from decentral.network.comm import all_finite
-from decentral.training.measurements import sketch
 from decentral.training.model.flat_model import copy_tensors, local
-from decentral.training.synchronous import SynchronousReplica
 from decentral.training.unused_by_all import UnusedByAll
 from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel

@@ -10,13 +10,13 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm
 from decentral.compat import loops
+from decentral.core.keys import Keys
+from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.network.peer import PeerComm
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
-from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.utils.host_threads import own_cores
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 
 import torch
 
-from decentral.network.comm import PendingMean
+from decentral.core.comm import PendingMean
+from decentral.core.pace import pace_of
 from decentral.network.peer import PeerComm
-from decentral.topology.timing.pace import pace_of
 from decentral.utils.messages import warn
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 from decentral.wrapper.core.replica_groups import ReplicaGroups

@@ -14,17 +14,17 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.parallel import Parallel
-from decentral.algorithms.segments import adapt_to_consensus, next_segment
+from decentral.core.comm import all_finite
+from decentral.core.measurements import squared_distance
+from decentral.core.method import adapt_to_consensus, next_segment
+from decentral.core.pace import trains
+from decentral.core.segment import Averaging, Segment
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
-from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
-from decentral.topology.timing.pace import trains
-from decentral.training.measurements import squared_distance
 from decentral.training.model.flat_model import copy_tensors, local
 from decentral.training.recovery import change_workers
-from decentral.training.segment import Averaging, Segment
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-from decentral.algorithms.segments import next_segment
+from decentral.core.method import next_segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.wrapper.peers.peers import Peers

@@ -5,10 +5,10 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from decentral.errors import UserError
+from decentral.sites.buffers import MAX_BYTES, Tensors, move_, size_of
+from decentral.sites.model_file import state_dict_key
 from decentral.tasks.compiled import plain_name
 from decentral.utils.units import written
-from decentral.wrapper.bucket.buffers import MAX_BYTES, Tensors, move_, size_of
-from decentral.wrapper.bucket.model_file import state_dict_key
 
 
 class SiteBuffers:

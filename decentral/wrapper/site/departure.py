@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from decentral.records.storage import background
+from decentral.sites.site import Site
+from decentral.sites.threads import Threads
 from decentral.utils.messages import warn
 from decentral.utils.wall_clock import REAL_TIME
-from decentral.wrapper.bucket.site import Site
-from decentral.wrapper.bucket.threads import Threads
 from decentral.wrapper.site.buffers import SiteBuffers
 from decentral.wrapper.site.weights import SiteWeights
 

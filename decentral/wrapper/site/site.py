@@ -18,18 +18,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
-from decentral.algorithms.schedules import Never
+from decentral.core.schedules import Never
 from decentral.errors import RunError, UserError
 from decentral.records.storage import background
+from decentral.sites import Bucket
+from decentral.sites.claims import Claims, block_size
+from decentral.sites.manifests import Order
+from decentral.sites.model_file import write_model
+from decentral.sites.site import Site
+from decentral.sites.threads import Threads
 from decentral.utils.host_threads import host_threads, own_cores
 from decentral.utils.messages import say, warn
 from decentral.utils.wall_clock import REAL_TIME
-from decentral.wrapper.bucket import Bucket
-from decentral.wrapper.bucket.claims import Claims, block_size
-from decentral.wrapper.bucket.manifests import Order
-from decentral.wrapper.bucket.model_file import write_model
-from decentral.wrapper.bucket.site import Site
-from decentral.wrapper.bucket.threads import Threads
 from decentral.wrapper.core.checks import check_not_replaced
 from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.core.model import UserModel

@@ -10,19 +10,19 @@ import torch
 import torch.distributed as dist
 
 from decentral.algorithms import Algorithm
-from decentral.errors import UserError
-from decentral.records.storage import Damaged, StorageError
+from decentral.errors import StorageError, UserError
+from decentral.records.storage import Damaged
+from decentral.sites import SITE, Bucket, joining
+from decentral.sites.buffers import SharedBuffers
+from decentral.sites.files import FragmentFiles, buffers_file, create
+from decentral.sites.fragment import Weights
+from decentral.sites.heartbeats import SiteClock
+from decentral.sites.manifests import Buffers, Parameter, Run
+from decentral.sites.site import Site
+from decentral.sites.store import BucketStore, RetryingStore
 from decentral.tasks.compiled import original, plain_name
 from decentral.training.optim.parameter_groups import hidden_matrices
 from decentral.utils.messages import warn
-from decentral.wrapper.bucket import SITE, Bucket, joining
-from decentral.wrapper.bucket.buffers import SharedBuffers
-from decentral.wrapper.bucket.files import FragmentFiles, buffers_file, create
-from decentral.wrapper.bucket.fragment import Weights
-from decentral.wrapper.bucket.heartbeats import SiteClock
-from decentral.wrapper.bucket.manifests import Buffers, Parameter, Run
-from decentral.wrapper.bucket.site import Site
-from decentral.wrapper.bucket.store import BucketStore, RetryingStore
 from decentral.wrapper.core.model import UserModel, unwrapped
 from decentral.wrapper.site.buffers import SiteBuffers
 

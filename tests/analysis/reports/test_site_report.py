@@ -6,9 +6,9 @@ import decentral
 from decentral import UserError
 from decentral.analysis.reports import write
 from decentral.analysis.results import runs
-from decentral.wrapper.bucket.files import RUN, FragmentFiles, create
-from decentral.wrapper.bucket.manifests import NOBODY, Closed, Contribution, Head, Run
-from decentral.wrapper.bucket.store import BucketStore
+from decentral.sites.files import RUN, FragmentFiles, create
+from decentral.sites.manifests import NOBODY, Closed, Contribution, Head, Run
+from decentral.sites.store import BucketStore
 from tests.helpers.command_line import call
 
 METHOD = {"algorithm.name": "diloco", "algorithm.period": 10, "the model": 7}

@@ -18,14 +18,15 @@ from decentral.analysis.sweeps import job
 from decentral.analysis.sweeps.places import set_aside
 from decentral.config.reading import load
 from decentral.config.schema import CheckpointConfig
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.loop import save_policy
 from decentral.engines.simulator.engine import Simulator
+from decentral.errors import StorageError
 from decentral.records import run_directory
 from decentral.records.checkpoint_timer import CheckpointTimer
-from decentral.records.storage import Storage, StorageError, Written, background
-from decentral.training.synchronous import SynchronousReplica
+from decentral.records.storage import Storage, Written, background
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.runs import (
     CrashAt,

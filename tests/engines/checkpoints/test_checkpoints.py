@@ -23,7 +23,8 @@ from decentral.config.reading import load
 from decentral.engines.checkpoints import state_files
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.cluster.storage_access import why_unusable
-from decentral.records.storage import Storage, StorageError
+from decentral.errors import StorageError
+from decentral.records.storage import Storage
 from tests.helpers.command_line import call
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, use
 from tests.helpers.runs import (

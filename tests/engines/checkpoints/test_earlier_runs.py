@@ -14,9 +14,10 @@ from decentral import RunError, UserError
 from decentral.config.reading import dump, load
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.checkpoints.restarting import cleared
+from decentral.errors import StorageError
 from decentral.records import run_directory
 from decentral.records.retention import check_room
-from decentral.records.storage import Storage, StorageError
+from decentral.records.storage import Storage
 from tests.helpers.runs import CrashAt, PowerCut, rows_of, small_config
 
 NOTE = r"earlier runs take 3 kB in \S+: earlier-2, earlier-10\)"

@@ -27,10 +27,10 @@ from hypothesis.stateful import (
 
 import decentral
 from decentral import RunError, UserError
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.loop import save_policy
 from decentral.records.checkpoint_timer import CheckpointTimer
-from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.runs import Diary, same_model, small_config
 

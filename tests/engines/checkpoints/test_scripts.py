@@ -12,7 +12,7 @@ import torch
 import yaml
 
 import decentral
-from decentral.records.failures import Failure
+from decentral.core.coordinator.failures import Failure
 from decentral.records.signals import STOPPING, handling
 from tests.helpers.runs import Diary, command, crash, python, rows_of, same_model, saved, summary_of
 

@@ -17,12 +17,12 @@ from fsspec.implementations.memory import MemoryFile
 from torch import nn
 
 import decentral
+from decentral.core.coordinator.time_split import TimeSplit, UploadDelay
 from decentral.engines.checkpoints import shared_tensors
 from decentral.engines.checkpoints.lease import Lease
 from decentral.engines.cluster import engine
-from decentral.errors import RunError, UserError, WorkerError
-from decentral.records.storage import Storage, StorageError
-from decentral.records.time_split import TimeSplit, UploadDelay
+from decentral.errors import RunError, StorageError, UserError, WorkerError
+from decentral.records.storage import Storage
 from decentral.training.model.changed_tensors import ChangedTensors
 from tests.helpers import bucketed_task
 from tests.helpers.runs import (

@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from decentral.engines.checkpoints import state_files
-from decentral.records.storage import Storage, StorageError
+from decentral.errors import StorageError
+from decentral.records.storage import Storage
 
 
 @pytest.fixture(autouse=True)

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 import decentral
-from decentral.engines.launcher import equal_batches
-from decentral.engines.launcher.equal_batches import EqualBatches, describing
+from decentral.launcher import equal_batches
+from decentral.launcher.equal_batches import EqualBatches, describing
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ import pytest
 import decentral
 from decentral.analysis.sweeps.spec import identify
 from decentral.config.reading import load
+from decentral.core.events import Event
 from decentral.engines.clock.backward import early_sending
 from decentral.engines.experiment import build
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from tests.helpers.command_line import call
 from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import Diary, rows_of

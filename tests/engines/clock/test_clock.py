@@ -9,10 +9,10 @@ import decentral
 from decentral import UserError
 from decentral import topology as topologies
 from decentral.config.reading import load
+from decentral.core.events import Event
 from decentral.engines.clock.jitter import Variation, exponential, lognormal, pareto, uniform
 from decentral.engines.experiment import build
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from decentral.topology.timing.links import AllReduce, Nodes, bytes_per_second
 from decentral.topology.timing.tcp import carried, halvings, slow_start_s
 from tests.helpers.published_times import (

@@ -10,7 +10,7 @@ import torch
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare

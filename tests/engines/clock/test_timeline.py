@@ -8,8 +8,8 @@ import pytest
 
 import decentral
 from decentral import topology as topologies
+from decentral.core.events import Event
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event
 from decentral.topology.timing.timeline import Timeline
 
 SIZE = 1000  # bytes: a millisecond on a link of 1e6 bytes a second

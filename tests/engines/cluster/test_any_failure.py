@@ -14,6 +14,7 @@ import torch
 from ray import exceptions
 
 import decentral
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.processes import call_errors
@@ -24,7 +25,6 @@ from decentral.engines.cluster.worker_evaluation import WorkerEvaluation
 from decentral.errors import NodeError, RunError, StepError, is_device_fault
 from decentral.network.transport import Transport
 from decentral.records.storage import Storage
-from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.runs import Diary, rows_of
 
 WORKERS, STEPS = 3, 24

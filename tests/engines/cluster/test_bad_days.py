@@ -78,7 +78,7 @@ def test_custom_resources_choose_machines(launch):
 
 def test_a_launched_run_ends_at_its_start_if_a_worker_does_not_see_its_folder(launch, tmp_path):
     def elsewhere(worker):
-        sys.modules["decentral.engines.launcher.worker"].MAX_FOLDER_CHECKS = 1
+        sys.modules["decentral.launcher.worker"].MAX_FOLDER_CHECKS = 1
         worker._request = worker._request._replace(out=tmp_path / "other")
         loop(worker)
 

@@ -12,17 +12,17 @@ import torch
 import decentral
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.early_sending import why_not_early
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.schedules import Every
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.schedules import Every
+from decentral.core.segment import Segment
 from decentral.engines.experiment import build
 from decentral.errors import UserError
 from decentral.network import gossip
 from decentral.network.tcp import groups
 from decentral.training.model import gradient_buckets
 from decentral.training.model.module_gradient import ModuleGradient
-from decentral.training.segment import Segment
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.random_configs import draw

@@ -12,14 +12,14 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.cluster.engine import RayEngine
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.tasks.models import build_model
-from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.runs import assert_same_records, rows_of, summary_of
 

@@ -18,15 +18,15 @@ import ray
 import yaml
 
 from decentral.config.reading import load
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.failures import Failure
+from decentral.core.coordinator.time_split import TimeSplit
+from decentral.core.segment import Report
 from decentral.engines.cluster.processes import local_head, ray_cluster
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.preflight import prepare
 from decentral.errors import WorkerError
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.records.failures import Failure
-from decentral.records.time_split import TimeSplit
-from decentral.training.segment import Report
 from tests.helpers.manual_clock import ManualClock
 
 # How long a worker waits for the others.

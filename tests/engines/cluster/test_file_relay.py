@@ -18,7 +18,8 @@ from fsspec.implementations.memory import MemoryFile
 import decentral
 from decentral.engines.cluster import file_relay, storage_access
 from decentral.engines.cluster.file_relay import MAX_STREAMS, FileRelay
-from decentral.records.storage import BLOCK, Damaged, Storage, StorageError, background
+from decentral.errors import StorageError
+from decentral.records.storage import BLOCK, Damaged, Storage, background
 from decentral.utils.states import save_state
 from tests.helpers import bucketed_task
 from tests.helpers.runs import same_model

@@ -14,6 +14,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.placement import (
     between,
@@ -25,7 +26,6 @@ from decentral.engines.cluster.placement import (
     traffic,
 )
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.preflight import prepare
 from tests.helpers.runs import assert_same_records
 

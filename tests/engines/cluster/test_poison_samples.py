@@ -5,10 +5,10 @@ import random
 import pytest
 
 from decentral.config.reading import load
+from decentral.core.data_order import DataOrder
+from decentral.core.segment import Averaging, Segment
 from decentral.engines.cluster.poison_samples import PoisonSamples
 from decentral.engines.experiment import build
-from decentral.tasks.sampling.data_order import DataOrder
-from decentral.training.segment import Averaging, Segment
 from decentral.utils.messages import muted
 
 pytestmark = pytest.mark.slow

@@ -12,13 +12,13 @@ import ray
 import torch
 
 import decentral
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.processes import draining
 from decentral.errors import WorkerError
 from decentral.records import checkpoint_timer
 from decentral.records.storage import Storage
-from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.elastic import Launched
 from tests.helpers.runs import assert_same_records, same_model, saved, summary_of
 

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from decentral.config.reading import load
+from decentral.core.coordinator.membership import Membership
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.worker_start import join_rendezvous
-from decentral.engines.coordinator.membership import Membership
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import build
 from decentral.errors import WorkerError

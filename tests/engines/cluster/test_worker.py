@@ -11,6 +11,8 @@ from decentral import UserError
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.config.user_code import user_traceback
+from decentral.core.segment import Averaging, Segment
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.cluster.processes.capacity import check_resources
 from decentral.engines.cluster.processes.ray_cluster import check_addresses
 from decentral.engines.cluster.worker_evaluation import Request
@@ -19,8 +21,6 @@ from decentral.engines.simulator.engine import Simulator
 from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.tasks import fetch
 from decentral.tasks.own_test import random_parts
-from decentral.training.segment import Averaging, Segment
-from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.rendezvous import alone
 
 

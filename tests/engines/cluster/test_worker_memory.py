@@ -8,11 +8,12 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
+from decentral.core import measurements
+from decentral.core.comm import Averaging
+from decentral.core.segment import Segment
 from decentral.network import gossip
 from decentral.network.codecs import chunks
-from decentral.network.comm import Averaging
-from decentral.training import ema, measurements
-from decentral.training.segment import Segment
+from decentral.training import ema
 from tests.helpers import pretended_gpu
 from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
 

@@ -10,8 +10,8 @@ import torch
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
+from decentral.core.data_order import DataOrder
 from decentral.engines.experiment import build
-from decentral.tasks.sampling.data_order import DataOrder
 from tests.helpers.layered import as_format
 from tests.helpers.running import running
 from tests.helpers.runs import assert_same_records, same_model, sign, stop_at

@@ -15,7 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.diagnostics import gradient_norms, hutchinson, top_eigenvalue
 from decentral.engines.evaluation.objective import MAX_PASS_SAMPLES, Objective, fixed_sample, split
 from decentral.engines.experiment import build

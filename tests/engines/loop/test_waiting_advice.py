@@ -13,7 +13,7 @@ import torch
 import decentral
 from decentral import Task
 from decentral.config.reading import load, parse_overrides
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.engines.loop import waiting_advice
 from decentral.engines.preflight import with_evaluation

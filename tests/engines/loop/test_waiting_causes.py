@@ -12,10 +12,10 @@ import torch
 
 from decentral import Task
 from decentral.config.reading import load
+from decentral.core.events import Event
+from decentral.core.segment import Report, combine_reports, merge_workers
 from decentral.engines.experiment import build
 from decentral.engines.loop import waiting_advice
-from decentral.topology.timing.events import Event
-from decentral.training.segment import Report, combine_reports, merge_workers
 from decentral.utils.messages import sent_to
 
 PERIOD = 8

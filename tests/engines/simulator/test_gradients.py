@@ -15,10 +15,11 @@ from torch import nn
 from torch.func import vmap
 
 import decentral
+from decentral.core.layout import Layout
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.engines.simulator.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
 from decentral.training import freed_memory
-from decentral.training.model.flat_model import FlatModel, Layout
+from decentral.training.model.flat_model import FlatModel
 from tests.helpers.runs import command
 from tests.helpers.small_models import BATCH, MODELS, assert_close, gradient_of, task_of
 

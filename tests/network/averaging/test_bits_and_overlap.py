@@ -9,17 +9,17 @@ from torch import nn
 
 import decentral
 from decentral.algorithms import PRESETS, Algorithm, Averaging, StepRule
-from decentral.algorithms.schedules import Every
 from decentral.config.reading import load
-from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.core.averaging.buffers import BufferAverages
+from decentral.core.averaging.models import ModelAverage
+from decentral.core.coordinator.coordinator import Coordinator
+from decentral.core.measurements import sketch
+from decentral.core.schedules import Every
+from decentral.core.stacked import StackedComm
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
-from decentral.network.averaging.buffers import BufferAverages
-from decentral.network.averaging.models import ModelAverage
 from decentral.network.codecs.quantization import Quantizer
-from decentral.network.stacked import StackedComm
-from decentral.training.measurements import sketch
 from decentral.utils.counter_random import hash64
 from decentral.utils.states import copy_to_host
 from tests.helpers.method_cases import CASES

@@ -8,11 +8,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import decentral
+from decentral.core.stacked import StackedComm
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.codecs.quantization import Quantizer
-from decentral.network.stacked import StackedComm
 from tests.helpers.processes import run_on_ranks
 
 SHAPES = (7, 96), (5,), (3, 200)

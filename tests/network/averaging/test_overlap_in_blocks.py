@@ -6,8 +6,9 @@ import pytest
 import torch
 
 from decentral import topology
-from decentral.network.averaging.models import MAX_WHOLE_BYTES, ExactGossip, Models
-from decentral.network.mixing import Mixing
+from decentral.core.averaging.models import Models
+from decentral.core.mixing import Mixing
+from decentral.network.averaging.models import MAX_WHOLE_BYTES, ExactGossip
 from decentral.network.peer import PeerComm
 from tests.helpers.processes import run_on_ranks
 

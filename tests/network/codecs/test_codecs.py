@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
+from decentral.core.segment import Averaging, Segment
 from decentral.network.codecs.compression import BFloat16, Int8
-from decentral.training.segment import Averaging, Segment
 from decentral.utils.counter_random import hash64
 from tests.helpers.harness import N, Quadratic, replica_of, ring, run
 

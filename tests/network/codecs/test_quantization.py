@@ -9,10 +9,10 @@ import torch
 
 import decentral
 from decentral.algorithms import COMPRESSORS
+from decentral.core.stacked import StackedComm
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.codecs.chunks import encoded_size, split_into_chunks
 from decentral.network.codecs.quantization import BITS, Quantizer
-from decentral.network.stacked import StackedComm
 from decentral.utils.counter_random import hash64, signs
 from tests.helpers.processes import run_on_ranks
 

@@ -10,10 +10,10 @@ from torch.utils.data import Dataset
 
 import decentral
 from decentral.config.reading import load
+from decentral.core.segment import Averaging, Segment
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
 from decentral.tasks import Reader, Sampler, read
-from decentral.training.segment import Averaging, Segment
 from tests.helpers.rendezvous import alone
 
 

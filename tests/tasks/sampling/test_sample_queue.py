@@ -3,9 +3,10 @@
 import pytest
 import torch
 
+from decentral.core.data_order import DataOrder
 from decentral.tasks import Sampler
 from decentral.tasks.sampling import data_order
-from decentral.tasks.sampling.data_order import DataOrder, QueueSampler, SampleQueue
+from decentral.tasks.sampling.data_order import QueueSampler, SampleQueue
 from decentral.utils.counter_random import hash64, permuted
 
 

@@ -5,8 +5,9 @@ import pytest
 import torch
 
 from decentral.config.reading import load
+from decentral.core.layout import Layout
 from decentral.engines.experiment import build
-from decentral.training.model.flat_model import Layout, trained_parts
+from decentral.training.model.flat_model import trained_parts
 from decentral.training.optim.lamb import Lamb
 
 

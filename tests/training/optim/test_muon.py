@@ -11,6 +11,8 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
+from decentral.core.segment import Averaging, Segment
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
 from decentral.errors import UserError
@@ -19,8 +21,6 @@ from decentral.tasks.text import gpt
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.optim.muon import Muon, orthogonalized
 from decentral.training.optim.parameter_groups import hidden_matrices
-from decentral.training.segment import Averaging, Segment
-from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.runs import Diary
 
 BOTH: dict[str, Any] = {

@@ -18,13 +18,13 @@ from torch.optim.optimizer import (
 import decentral
 from decentral.config import reading as configs
 from decentral.config.schema import OptimizerConfig
+from decentral.core.reduction import clip_
 from decentral.engines.experiment import build
 from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.errors import UserError
 from decentral.tasks import Sampler, Task
 from decentral.tasks.models import mlp
 from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.gradients import clip_
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.optim.lr_schedules import LR_SCHEDULES, WarmUp, lr_schedule
 from decentral.training.optim.optimizers import optimizer

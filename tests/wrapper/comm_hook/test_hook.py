@@ -16,11 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
+from decentral.core.stacked import StackedComm
 from decentral.engines.experiment import build
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_chunks
-from decentral.network.stacked import StackedComm
 from decentral.tasks.data import fetch
 from decentral.utils.messages import sent_to
 from tests.helpers.processes import run_on_ranks

@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from decentral import Bucket, UserError
-from decentral.wrapper.bucket.overview import Overview
+from decentral.sites.overview import Overview
 from tests.helpers.pretrained import write_model, write_text
 from tests.helpers.processes import run_on_ranks, torchrun_environment, with_accelerate, working_in
 

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import decentral
 from decentral import Bucket, UserError
-from decentral.wrapper.bucket.overview import Overview
+from decentral.sites.overview import Overview
 from tests.helpers.processes import run_on_ranks, torchrun_environment, working_in
 
 pytestmark = [

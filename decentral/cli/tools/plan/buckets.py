@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decentral.cli.tools.plan.candidates import DELAYS, Candidate
+from decentral.sites.closing import merges
+from decentral.sites.costs import dollars_for_requests
 from decentral.topology.timing.clock import Clock
-from decentral.wrapper.bucket.closing import merges
-from decentral.wrapper.bucket.costs import dollars_for_requests
 
 REQUESTS_PER_ROUND = 14  # sequential requests in a round, in addition to its transfers
 

@@ -19,6 +19,7 @@ from decentral.cli.tools.plan.options import Work
 from decentral.cli.tools.plan.traffic import events_of
 from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, extra_steps
 from decentral.config.reading import load
+from decentral.core.events import Event, all_reduce_bytes
 from decentral.engines.clock.backward import early_sending
 from decentral.engines.clock.event_queue import EventQueue
 from decentral.engines.coordinator.simulated_time import tensor_bytes_of
@@ -27,7 +28,6 @@ from decentral.network.matchings import Matchings, rounds
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
 from decentral.topology.timing.clock import Clock
-from decentral.topology.timing.events import Event, all_reduce_bytes
 from decentral.topology.timing.step_times import MIN_TCP_SLOWDOWN, steady_step_s
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.gradient_buckets import equal_buckets

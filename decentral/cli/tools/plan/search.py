@@ -23,9 +23,10 @@ from decentral.cli.tools.plan.estimate import Estimate
 from decentral.cli.tools.plan.options import PlanOptions
 from decentral.config.reading import load, override
 from decentral.config.schema import CheckpointConfig
+from decentral.core.coordinator.columns import Record
 from decentral.errors import RunError, UserError
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import Record, read_summary
+from decentral.records.run_directory import read_summary
 from decentral.utils.messages import say
 
 FIRST_SHARE = 1 / 16  # the first budget lets the fastest candidate run this share of max_steps

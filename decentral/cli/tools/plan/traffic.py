@@ -6,14 +6,14 @@ from functools import cache
 
 import torch
 
-from decentral.algorithms.segments import next_segment
 from decentral.cli.tools.plan.candidates import FRAGMENTS, Candidate
 from decentral.config.reading import load
+from decentral.core.events import Event
+from decentral.core.method import next_segment
+from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.experiment import DTYPES, Experiment, build
 from decentral.engines.simulator.engine import Simulator
 from decentral.tasks import Task
-from decentral.topology.timing.events import Event
-from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.generators import forked_generators
 
 MAX_WORKERS = 3  # more workers exchange in the same pattern, in smaller pieces

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.cli.tools.plan.advice import Codec
 from decentral.cli.tools.profile.link import now
+from decentral.core.comm import Pending
 from decentral.errors import PeerError
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.averaging.error_feedback import ErrorFeedback
@@ -20,7 +21,6 @@ from decentral.network.codecs.quantization import (
     has_feedback,
     is_worth_compiling,
 )
-from decentral.network.comm import Pending
 
 MAX_SAMPLE_SIZE = 2**23  # gradient elements to time; the script may leave little memory free
 TRIES = 5

@@ -23,9 +23,9 @@ from decentral.cli.tools.profile.loops import (
     stop_messages,
 )
 from decentral.cli.tools.profile.measurements import Measurements
+from decentral.core.comm import accumulation_dtype
 from decentral.errors import UserError
 from decentral.network.agreement import gather, without_timeout
-from decentral.network.comm import accumulation_dtype
 from decentral.network.machines import machine_name
 from decentral.wrapper.arguments import check
 from decentral.wrapper.comm_hook.hook import check_ddp

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from ray.exceptions import RayError
 
 from decentral.config.schema import Config
+from decentral.core.coordinator.failures import Failure
 from decentral.engines.cluster.processes import call_errors
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import CallError, Cause, converting_ray_errors
@@ -30,7 +31,6 @@ from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.errors import StepError, WorkerError
 from decentral.network.rendezvous import heartbeat
 from decentral.network.rendezvous.rendezvous_server import RendezvousResult, RendezvousServer
-from decentral.records.failures import Failure
 from decentral.utils.messages import receiver, say, warn
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 

@@ -1,0 +1,41 @@
+"""`Gradient`, through which the core reaches the model, the loss and the data."""
+
+from typing import Protocol
+
+from torch import Tensor
+
+from decentral.core.layout import Layout
+from decentral.core.reduction import Reduction
+from decentral.core.segment import Batches
+
+
+class Gradient(Protocol):
+    """Computes losses and gradients at `parameters`, on a separate batch for each worker.
+
+    See module_gradient.py for one worker, and simulator/stacked_gradient.py for all workers.
+    """
+
+    parameters: Tensor  # [..., D], trained in place
+    layout: Layout  # of the model's tensors in `parameters`
+    buffers: Tensor  # [..., B], float buffers such as BatchNorm statistics; B may be 0
+    counters: dict[str, Tensor]  # integer buffers, [..., *shape]
+    batches: Batches  # which batches a step takes
+    reduction: Reduction  # how their gradients become the gradient of the step
+    measures: bool  # whether a call also computes `variance`
+    variance: Tensor | None  # [...], of the gradients of the step's batches
+
+    @property
+    def value(self) -> Tensor:
+        """The gradient that the last call computed, [..., D]."""
+        ...
+
+    def __call__(self, step: int) -> Tensor:
+        """Compute the gradient on the batch of `step`, and return the losses, [...].
+
+        The gradient is stored in `value` and in `parameters.grad`.
+        """
+        ...
+
+    def losses(self, step: int) -> Tensor:
+        """Return the losses on the batch of `step`, [...], without computing a gradient."""
+        ...

@@ -1,5 +1,0 @@
-"""Simulated sites, for runs with `over`: the state machine of wrapper/bucket/ in simulated time.
-
-building.py is the entry point. stacked.py has the workers, queue.py their events, and
-simulated_store.py the bucket.
-"""
