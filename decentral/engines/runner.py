@@ -16,6 +16,7 @@ from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load, with_expanded_path
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets, snapshot_of_objects
+from decentral.core.coordinator.columns import PASSES
 from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.coordinator.time_split import TimeSplit
 from decentral.engines.checkpoints.best_model import BestModel
@@ -528,7 +529,7 @@ def _summary(
         failures=coordinator.failures,
     )
     if coordinator.passes is not None:
-        summary[run_directory.PASSES] = coordinator.passes
+        summary[PASSES] = coordinator.passes
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
     if experiment.task.test is not None:

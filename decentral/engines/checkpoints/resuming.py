@@ -36,6 +36,7 @@ from decentral.config.reading import dump, load
 from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
 from decentral.config.storing import ObjectChanged, options_of, to_json, with_forms, with_objects
+from decentral.core.coordinator.columns import PASSES
 from decentral.core.data_order import DataOrder
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
@@ -119,7 +120,7 @@ class Resumed(NamedTuple):
         has_same_length = (config.steps, config.epochs) == (self.before.steps, self.before.epochs)
         if final.get("step") == self.checkpoint.step:
             is_over = _stored_progress(self.checkpoint, config).is_finished(self.checkpoint.step)
-        elif config.epochs is not None and run_directory.PASSES in final:  # workers have changed
+        elif config.epochs is not None and PASSES in final:  # workers have changed
             is_over = has_same_length and "stopped_early" not in summary
         else:
             is_over = final.get("step") == config.steps
