@@ -3,6 +3,7 @@
 A user's task, Dataset, model or loss may draw from any of the three.
 """
 
+import json
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -66,3 +67,27 @@ def forked_generators(device: str = "cpu") -> Iterator[None]:
             yield
     finally:
         set_generator_states(states)
+
+
+def state_text(generator: Any) -> str:
+    """Return the state of a user's own generator of torch, Python or NumPy, as JSON."""
+    if isinstance(generator, torch.Generator):
+        state = generator.get_state()
+    elif isinstance(generator, np.random.Generator):
+        state = generator.bit_generator.state
+    else:
+        state = generator.__getstate__()
+    return json.dumps(state, default=lambda array: array.tolist())
+
+
+def load_state_text(generator: Any, text: str) -> None:
+    """Give `generator` the state that `state_text` has returned."""
+    state = json.loads(text)
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.ByteTensor(state))
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(state[1]), state[2]))
+    else:
+        generator.set_state(state)

@@ -25,6 +25,7 @@ from decentral.analysis.results.stored_sweep import (
 from decentral.config import own_code
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
+from decentral.core.coordinator.columns import CONSENSUS, PASSES, ROUNDS
 from decentral.errors import UserError
 from decentral.records import run_directory as records
 from decentral.records.budget import Budget, read_budget
@@ -222,7 +223,7 @@ def read(path: Path) -> Run:
         )
         columns = _columns([*first, *rows])
         worker_rows = records.read_workers(path)
-        for name in ("consensus_distance", records.CONSENSUS):
+        for name in ("consensus_distance", CONSENSUS):
             distance = columns.get(name, np.empty(0))
             if (distance <= ROUNDING[config.dtype]).all():
                 distance[:] = 0
@@ -242,7 +243,7 @@ def read(path: Path) -> Run:
         columns.setdefault("epoch", _epochs(columns, config.steps_per_epoch, has_changed))
     optional = derived.keys() - columns.keys()
     if has_changed:
-        optional |= {records.PASSES} & columns.keys()  # otherwise it is a user's column
+        optional |= {PASSES} & columns.keys()  # otherwise it is a user's column
     code = records.read_code(path, own_code.functions(config))
     hashes = code.hashes if code else {}
     run = Run(
@@ -279,10 +280,10 @@ def _epochs(
 ) -> np.ndarray:
     """Return the epoch of each record. If the workers have changed, the passes give it."""
     steps = columns["step"]
-    if not has_changed or records.PASSES not in columns:
+    if not has_changed or PASSES not in columns:
         return steps / float(steps_per_epoch)
-    known = np.isfinite(columns[records.PASSES])  # from the first change on
-    return np.interp(steps, [0, *steps[known]], [0, *columns[records.PASSES][known]])
+    known = np.isfinite(columns[PASSES])  # from the first change on
+    return np.interp(steps, [0, *steps[known]], [0, *columns[PASSES][known]])
 
 
 def merged(run: Run, repeat: Run) -> Run:
@@ -385,7 +386,7 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         for name in row.keys() & columns.keys():
             columns[name][index] = number(row[name])
     if "rounds_closed" in columns:  # recorded by sites
-        columns[records.ROUNDS] = np.where(columns["step"] == 0, 0.0, columns["rounds_closed"])
+        columns[ROUNDS] = np.where(columns["step"] == 0, 0.0, columns["rounds_closed"])
     steps = columns["step"]
     if len(steps) and not (steps[0] >= 0 and np.all(np.diff(steps) > 0)):
         raise UserError("the steps of metrics.jsonl do not increase")

@@ -25,6 +25,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationError, EvaluationInterrupted, WorkerError
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks.data import tensors_of
+from decentral.tasks.task import shown_path
 from decentral.training.freed_memory import release_freed_memory
 from decentral.utils.messages import say_once, warn_once
 
@@ -284,7 +285,7 @@ class SharedEvaluation:
         reasons = {}
         for worker in others:
             if names := [name for name in differences[worker] if not name.endswith(UNUSED_COUNTER)]:
-                reasons[worker] = f"workers may differ in {names[0]}"
+                reasons[worker] = f"workers may differ in {shown_path(names[0])}"
             elif names := self._experiment.evaluation.unmergeable:
                 reasons[worker] = f"the states of the metric {names[0]} cannot be merged"
             elif self._experiment.evaluation.changes_state:

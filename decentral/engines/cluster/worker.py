@@ -400,9 +400,7 @@ class ClusterWorker:
         self._free_gradient()
         state = self._evaluation.state_dict(self._replica.counters)
         try:
-            return call_evaluate(
-                self._untrained, self.changed_attributes(), state, self._model.device
-            )
+            return call_evaluate(self._untrained, self._model, self.changed_attributes(), state)
         except Exception as error:
             if is_device_fault(error):
                 raise

@@ -25,7 +25,8 @@ from decentral.engines.loop.threads import in_callback
 from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
 from decentral.records.progress import Watcher
 from decentral.records.summary import has_diverged
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.task import functions_of, model_and_loss
+from decentral.training.model.own_variables import update_variables_of
 from decentral.utils.messages import say
 
 EVALUATION_GRACE_S = 3.0  # an evaluation of at most this duration finishes despite a stop
@@ -328,6 +329,8 @@ class TrainingLoop:
             with self._times.counting("end"):
                 self.ema_model = self._fetch_ema()
                 self._model = self._coordinator.average_model()
+                if functions_of(self._engine.experiment.task.model):
+                    update_variables_of(self._model, self._engine.changed_attributes())
                 timeline = self._coordinator.timeline
                 self._output.save(self._engine.experiment, self._model, self.ema_model, timeline)
         return self._model

@@ -271,7 +271,7 @@ class Simulator(Engine):
     def call_evaluate(self, ema: bool) -> dict[str, float]:
         attributes, state = self.changed_attributes(), self.average_model(ema=ema)
         with self._using_threads():
-            return call_evaluate(self.experiment, attributes, state, self._model.device)
+            return call_evaluate(self.experiment, self._gradient.model_of(0), attributes, state)
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "the config enables diagnostics"

@@ -232,8 +232,8 @@ class _HeldTensors(Snapshot):
         super().__init__(ignored, model=model, loss=loss)
 
     def dense(self) -> dict[str, Tensor]:
-        """Return this process's part of each dense tensor that requires no gradient."""
-        frozen = {name: local(t) for name, t in self.by_name.items() if not t.requires_grad}
+        """Return this process's part of each dense tensor, except for the results of a pass."""
+        frozen = {name: local(t) for name, t in self.by_name.items() if t.is_leaf}
         return {
             name: t
             for name, t in frozen.items()

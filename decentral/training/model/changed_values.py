@@ -36,10 +36,11 @@ from torch.utils.data import Dataset
 
 from decentral.core.averaging.checksums import digest
 from decentral.inspection.object_walk import MAX_ITEMS, PLAIN, TORCH_ATTRIBUTES
-from decentral.inspection.snapshot import NOT_STATE, is_library_class
+from decentral.inspection.snapshot import NOT_STATE, RANDOM_STATES, is_library_class
 from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent
+from decentral.utils.generators import load_state_text, state_text
 
 MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
@@ -96,7 +97,7 @@ class ChangedValues:
             f"{name}.{key}": type(value)
             for name, holder in holders.items()
             for key, value in _entries(holder)
-            if isinstance(value, dict)
+            if isinstance(value, dict) or type(value) in RANDOM_STATES
         }
         self._layers = _layer_forms(model, loss, ())
         self._assigned: set[str] = set()  # the paths that a step hook or a checkpoint has set
@@ -205,9 +206,9 @@ class ChangedValues:
         return changes
 
     def _stored(self, path: str, value: Any, for_cpu: bool) -> Any:
-        """Return the stored form of `value`. A dict that every copy has needs only its items."""
+        """Return the stored form of `value`. Every copy has the objects in `_types` already."""
         if type(value) is self._types.get(path):
-            value = dict(value)
+            value = dict(value) if isinstance(value, dict) else state_text(value)
         return _stored(value, for_cpu)
 
     def differences(self, model: nn.Module) -> dict[str, Any]:
@@ -255,6 +256,8 @@ def load_values(model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
         elif isinstance(current, list | deque) and type(value) is type(current):
             current.clear()
             current.extend(value)
+        elif type(current) in RANDOM_STATES:
+            load_state_text(current, value)
         else:
             entries[key] = value
 
@@ -359,6 +362,8 @@ def _form(value: Any, depth: int = 0) -> Any:
         return type(value), *map(_rough_digest, tensors)
     if isinstance(value, set):
         return set, len(value)
+    if not depth and type(value) in RANDOM_STATES:
+        return hash(state_text(value))
     if not depth and _is_namespace(value):  # it is compared as a holder
         return dict
     if depth < len(MAX_COMPARED) and isinstance(value, dict | list | tuple | deque):

@@ -1,19 +1,28 @@
 """Finds the global and closure variables of which each worker needs its own values."""
 
 from collections import deque
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.inspection.closures import Rebinder
 from decentral.inspection.data_edits import reached_by_data
 from decentral.inspection.object_walk import MAX_ITEMS
-from decentral.inspection.outer_state import OuterState, Place, assigned_variables
+from decentral.inspection.outer_state import OuterState, Place, assigned_variables, exchange
 from decentral.inspection.snapshot import RANDOM_STATES, Snapshot
 from decentral.tasks import Stream, Task
 from decentral.tasks.sampling.prepared import sets_with_epochs
+from decentral.tasks.task import OWN_FUNCTIONS, model_and_loss
+from decentral.tasks.user_objects import VARIABLES
+from decentral.training.model.changed_tensors import load_attributes
 from decentral.training.model.shared_parts import is_holder
+
+# An optimizer must follow the copy of the network that it trains.
+_WITH_STATE = Tensor, np.ndarray, Optimizer, LRScheduler, *RANDOM_STATES
 
 
 def own_variables(task: Task, rebinder: Rebinder) -> tuple[dict[str, Place], dict[str, Any]]:
@@ -30,8 +39,7 @@ def own_variables(task: Task, rebinder: Rebinder) -> tuple[dict[str, Place], dic
     for part in reached_by_data(task.train) if named and is_linked else ():
         if id(part) in named and not rebinder.parts_reached_by(part):
             named.remove(id(part))
-    held = filter(callable, Snapshot(task.model.parameters(), model=task.model).values())
-    outer = OuterState([task.model, *held, *code])
+    outer = OuterState([*_code_of(task.model), *code])
     variables = {
         name: value
         for name, value in outer.variables.items()
@@ -40,8 +48,25 @@ def own_variables(task: Task, rebinder: Rebinder) -> tuple[dict[str, Place], dic
     return outer.places, variables
 
 
+def update_variables_of(model: nn.Module, attributes: Mapping[str, Any]) -> None:
+    """Give the user's variables that the code of `model` reads the values of a worker.
+
+    A trained model needs them to compute what it has computed in training. `model` has no
+    functions of its own, and `attributes` are the worker's changed attributes.
+    """
+    outer, entries = OuterState(_code_of(model)), vars(model_and_loss(model)[0])
+    entries[OWN_FUNCTIONS] = {VARIABLES: outer.variables}
+    load_attributes(model, attributes)
+    del entries[OWN_FUNCTIONS]
+    exchange(outer.places, outer.variables)
+
+
+def _code_of(model: nn.Module) -> list[Any]:
+    return [model, *filter(callable, Snapshot(model.parameters(), model=model).values())]
+
+
 def _is_mutable(value: Any) -> bool:
     """Return whether `value` may hold state. Long containers and libraries' objects do not."""
     if isinstance(value, dict | list | tuple | set | deque):
         return len(value) <= MAX_ITEMS
-    return is_holder(value) or isinstance(value, (Tensor, np.ndarray, *RANDOM_STATES))
+    return is_holder(value) or isinstance(value, _WITH_STATE)

@@ -1,7 +1,9 @@
 """Whatever the loss and the hooks reach belongs to the worker, however they reach it."""
 
+import random
 import textwrap
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -38,6 +40,15 @@ STYLES = {
         "follow(STATE, model); loss = loss + (out - STATE(x)).square().mean()",
         "",
     ),
+    "unfrozen teacher": (
+        "mlp().double()",
+        "loss = loss + (out - STATE(x).detach()).square().mean()",
+        "STATE.load_state_dict(model.state_dict()) if now.step % 3 == 0 else None",
+    ),
+    "numpy's generator": ("np.random.default_rng(0)", "loss = loss * STATE.random()", ""),
+    "numpy's old generator": ("np.random.RandomState(0)", "loss = loss * STATE.random()", ""),
+    "Python's generator": ("random.Random(0)", "loss = loss * STATE.random()", ""),
+    "torch's generator": ("torch.Generator()", "loss = loss * torch.rand((), generator=STATE)", ""),
     "layers": ("[net]", "loss = loss + sum(each.penalty for each in STATE)", ""),
     "model and count": (
         "{'net': net, 'n': 0}",
@@ -123,7 +134,7 @@ def task(workers, seed, style, way):
     indent = " " * (4 if way == "global" else 8)
     loss = textwrap.indent(loss, indent).lstrip()
     source = WAYS[way].format(initial=initial, loss=loss, hook=hook or "pass")
-    names = globals() | {"net": Penalized(*mlp()).double()}
+    names = globals() | {"np": np, "random": random, "net": Penalized(*mlp()).double()}
     exec(source.replace("STATE", "self.state" if way == "self" else "state"), names)
     after_step = names["after_step"] if hook else None
     return decentral.Task(names["net"], names["loss"], points(), after_step=after_step)
@@ -162,7 +173,7 @@ def plain_losses(config):
             for a, b in zip(*(own.model.parameters() for own in workers), strict=True):
                 b.data.copy_(a.data.lerp_(b.data, 0.5))
         for own in workers if workers[0].after_step else ():
-            own.after_step(own.model, None)
+            own.after_step(own.model, decentral.Now(step, STEPS, None, {}))
     return losses
 
 
@@ -288,3 +299,51 @@ def test_workers_with_their_own_modules_share_data_and_frozen_weights(kind, monk
     record = {"every": 1}
     run(decentral.Task(mlp(), loss, points()), workers=8, record=record, watcher=Forgetting())
     assert 1 <= len(Seen.addresses) <= 2  # of the workers, and of the evaluation
+
+
+def test_a_loss_may_train_another_network_with_its_own_optimizer():
+    def losses(lr):
+        torch.manual_seed(0)
+        critic = nn.Linear(3, 1).double()
+        optimizer = torch.optim.SGD(critic.parameters(), lr)
+
+        def loss(model, batch):
+            output = model(batch[0])
+            if model.training:
+                optimizer.zero_grad()
+                critic(output.detach()).square().mean().backward()
+                optimizer.step()
+            return critic(output).square().mean()
+
+        return run(decentral.Task(mlp(), loss, points())).metrics.loss
+
+    assert (losses(0.1) < losses(0.0)).all()
+
+
+def annealed(workers, seed):
+    temperature = 1.0
+
+    class Tempered(nn.Sequential):
+        def forward(self, x):
+            return super().forward(x) / temperature
+
+    def before_step(model, now):
+        nonlocal temperature
+        temperature = 1 / (2 + now.step)
+
+    def evaluate(model):
+        return {"temperature": temperature}
+
+    hooks = {"before_step": before_step, "evaluate": evaluate}
+    return decentral.Task(Tempered(*mlp()), F.cross_entropy, points(), **hooks)
+
+
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+def test_evaluate_and_the_returned_model_read_the_trained_variables(engine, request):
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    result = decentral.run(config_of(annealed), engine=engine)
+    assert result.summary["final"]["eval_temperature"] == 1 / (1 + STEPS)
+    x = torch.ones(1, 4).double()
+    plain = nn.Sequential.forward(result.model, x)
+    torch.testing.assert_close(result.model(x), plain * (1 + STEPS))
