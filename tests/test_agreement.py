@@ -13,8 +13,8 @@ import pytest
 
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.worker import ClusterWorker
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED
@@ -49,7 +49,7 @@ def run_worker(rank, config, port, _):
     worker = ClusterWorker(experiment, rank, rendezvous(port, rank))
     worker.rendezvous()
     engine: Any = OneProcess(worker, config["workers"])
-    records = list(Coordinator(experiment, engine).run())
+    records = list(RunCoordinator(experiment, engine).records())
     return records, worker._replica.x.numpy(), arrays_of(engine.average_model())
 
 
@@ -72,7 +72,7 @@ def test_unequal_workers_reach_the_pooled_optimum_on_both_engines(method):
     config = UNEQUAL_AND_EXACT | {"algorithm": method}
     simulator = Simulator(experiment := prepare(load(config)))
     assert len({len(shard) for shard in experiment.data.shards}) == 3
-    list(Coordinator(experiment, simulator).run())
+    list(RunCoordinator(experiment, simulator).records())
     task: Any = experiment.task
     optimum = task.solve(*task.train.tensors).expand(3, -1)  # by Newton's method
     for x in simulator.replica.x, on_processes(config)[1]:
@@ -87,7 +87,7 @@ def test_all_methods_are_compared():
 @pytest.mark.nightly_except(*CASES, *[*IRREGULAR, *WEIGHTED, *SENDING][::3])
 def test_processes_give_the_simulated_run(name):
     simulator = Simulator(experiment := prepare(load(ALL_CASES[name])))
-    simulated = list(Coordinator(experiment, simulator).run())
+    simulated = list(RunCoordinator(experiment, simulator).records())
     records, x, model = on_processes(ALL_CASES[name])
     np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11)
     ours, theirs = (

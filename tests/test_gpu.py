@@ -22,10 +22,10 @@ import decentral
 from decentral import topology as topologies
 from decentral.config.reading import load
 from decentral.core.comm import BLOCK_BYTES
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.mixing import Mixing
 from decentral.core.segment import Averaging, Segment
 from decentral.core.stacked import StackedComm
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -120,7 +120,7 @@ def simulated(config, device):
     """The records and the replica of a run."""
     experiment = prepare(load(config, {"sim.device": device}))
     simulator = Simulator(experiment)
-    records = [r for r in Coordinator(experiment, simulator).run() if r is not None]
+    records = [r for r in RunCoordinator(experiment, simulator).records() if r is not None]
     return records, simulator.replica
 
 
@@ -349,7 +349,7 @@ def rows(config):
     experiment = prepare(load(config))
     simulator = Simulator(experiment)
     for segment in segments(experiment.algorithm, STEPS):
-        simulator.run(segment)
+        simulator.train(segment)
     return simulator.replica.x, simulator.replica.buffers
 
 
@@ -431,7 +431,7 @@ def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told, said
             for p in psutil.Process().children()
             if "decentral.engines.cluster.processes.fork_server" in p.cmdline()
         }
-        records = [r for r in Coordinator(engine.experiment, engine).run() if r is not None]
+        records = [r for r in RunCoordinator(engine.experiment, engine).records() if r is not None]
     finally:
         engine.close()
     assert sorted(devices) == ["cpu"] * section.get("cpu_workers", 0) + ["cuda"] * (

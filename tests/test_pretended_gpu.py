@@ -29,15 +29,15 @@ from decentral.algorithms.outer import TorchOptimizer
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.language_models import model_copies
 from decentral.config.reading import load
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.averaging.models import Models
 from decentral.core.comm import PeerError
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.mixing import Mixing
 from decentral.core.segment import Averaging, Segment
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.network import copy_queue
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.averaging.models import QuantizedGossip, QuantizedMean
 from decentral.network.codecs import chunks
 from decentral.network.codecs import quantization_kernels as kernels
@@ -483,7 +483,7 @@ def launches_with_bits(rank):
         averages = [QuantizedGossip(4), QuantizedMean(4, False)]
         for step, average in enumerate(averages * 2):
             models = Models(
-                x, x * 0.9, {}, flag, tuple(shapes), None, comm, step, None, None, ErrorFeedback()
+                x, x * 0.9, {}, flag, tuple(shapes), None, comm, step, None, None, CodecState()
             )
             launches.count = 0
             with launches:
@@ -526,7 +526,7 @@ def test_no_nccl_work_stays_pending_beside_fsdp():
 def records_on_gpus(rank, config, port):
     worker = joined_worker(config, port, rank, "cuda")
     engine = OneProcess(worker, config.workers)
-    return [*Coordinator(worker._experiment, engine).run()][-1]
+    return [*RunCoordinator(worker._experiment, engine).records()][-1]
 
 
 @pytest.mark.parametrize(("workers", "seed"), [(n, seed) for n in (3, 5) for seed in range(25)])

@@ -154,7 +154,7 @@ def local_step_ms(config: dict[str, Any]) -> float:
         for start in range(0, 5 * LOCAL, LOCAL):
             alone = Segment(start, start + LOCAL, Averaging.NOBODY, False, record=False)
             began = time.perf_counter()
-            engine.run(alone)
+            engine.train(alone)
             seconds.append(time.perf_counter() - began)
     finally:
         engine.close()
@@ -164,15 +164,17 @@ def local_step_ms(config: dict[str, Any]) -> float:
 def run(config: dict[str, Any], compute_ms: float) -> dict[str, Any]:
     """Seconds a step as measured and as predicted, a list over records; and what they hold."""
     from decentral.config.reading import load
-    from decentral.core.coordinator.coordinator import Coordinator
     from decentral.engines.cluster.engine import RayEngine
+    from decentral.engines.coordinator.run_coordinator import RunCoordinator
     from decentral.engines.experiment import build
     from decentral.topology.timing.clock import Clock
 
     experiment = build(load(config, {"network.compute_ms": compute_ms}))
     engine = RayEngine(experiment)
     try:
-        rows: list[dict[str, Any]] = [r for r in Coordinator(engine.experiment, engine).run() if r]
+        rows: list[dict[str, Any]] = [
+            r for r in RunCoordinator(engine.experiment, engine).records() if r
+        ]
     finally:
         engine.close()
     every, compute_s = config["record"]["every"], compute_ms * 1e-3

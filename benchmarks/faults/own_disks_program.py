@@ -47,7 +47,7 @@ def measure_checkpoints() -> None:
     """Log how long the workers take no steps at each checkpoint, and how long its files take."""
     from decentral.engines.cluster.engine import RayEngine  # workers need not import it
 
-    run = RayEngine.run
+    run = RayEngine.train
     save = RayEngine.save
     trained_at = None
     has_saved = False

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -11,11 +11,16 @@ from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.schedules import Adaptive
 from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.core.averaging.models import ModelAverage
+from decentral.core.comm import Comm
+from decentral.core.extensions import Extension
+from decentral.core.keys import Keys
+from decentral.core.method import Method
 from decentral.core.mixing import Mixing
 from decentral.core.replica import AveragingOptions
 from decentral.core.rule import StepRule
 from decentral.core.schedules import Every, Never, Schedule
 from decentral.core.segment import Averaging
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
 from decentral.network.averaging.models import (
     Exact,
@@ -37,12 +42,15 @@ from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
 from decentral.training.interfaces import Outer
+from decentral.training.recovery import Repair
+from decentral.training.rule_attributes import RuleAttributes
+from decentral.training.worker_optimizer import WorkerOptimizer
 
 DDP_WARMUP = 0.1  # the default share of a run
 
 
 @dataclass(frozen=True)
-class Algorithm:
+class Algorithm(Method):
     """A training method: a step rule, a schedule of global averages, and optional parts.
 
     Attributes:
@@ -67,8 +75,6 @@ class Algorithm:
     """
 
     rule: StepRule | AsynchronousRule
-    between: Averaging
-    schedule: Schedule = field(default_factory=Never)
     outer: Outer | None = None
     wire: Compressor | None = None
     gossip_period: int = 1
@@ -79,11 +85,6 @@ class Algorithm:
     # Not False: stored runs name an object by its attributes that are not None.
     overlap: bool | None = None
     ddp_warmup: int | float | None = None
-
-    @property
-    def needs_topology(self) -> bool:
-        """Whether workers average with their neighbours."""
-        return self.between is Averaging.NEIGHBOURS
 
     @property
     def warmup_method(self) -> Algorithm:
@@ -135,6 +136,24 @@ class Algorithm:
             quantizes=self.bits is not None,
             **others,
         )
+
+    def replica(
+        self,
+        optimizer: WorkerOptimizer,
+        comm: Comm,
+        keys: Keys,
+        options: AveragingOptions,
+        repair: Repair,
+        recipe: DdpRecipe | None = None,
+        extensions: Sequence[Extension] = (),
+    ) -> SynchronousReplica:
+        """Build the replica of a run or of a wrapped loop. See `SynchronousReplica`."""
+        rule = self.rule
+        # A tracker or a correction is no reason for weight decay. The direction of other rules may
+        # be a mean gradient, with which all workers must take the same step.
+        optimizer.decays_unused = not rule.plain_sgd and rule.requires is None
+        extensions = *extensions, RuleAttributes(rule, optimizer.passes.gradient.parameters.device)
+        return SynchronousReplica(self, optimizer, comm, keys, options, repair, recipe, extensions)
 
     def compiles_codec(self, size: int, steps: int | None = None) -> bool:
         """Return whether `compile_codec` pays for `size` parameters, in `steps` steps if known."""

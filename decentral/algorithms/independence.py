@@ -12,14 +12,15 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.algorithm import Algorithm
-from decentral.algorithms.stability import NoGradient
+from decentral.algorithms.stability import random_models
 from decentral.core.comm import Comm, Finish, Mix, PendingMean
+from decentral.core.gradient import FunctionGradient
 from decentral.core.keys import Keys
-from decentral.core.replica import AveragingOptions
+from decentral.core.local_optimizer import LocalOptimizer
+from decentral.core.method import Method
 from decentral.core.segment import Segment
-from decentral.core.synchronous import Periods, SynchronousReplica
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.messages import muted
 
@@ -61,19 +62,16 @@ def _first_model(algorithm: Algorithm, others_scale: float | None, seed: int = 0
     `others_scale` multiplies the other workers' gradients. If it is None, the first worker trains
     alone, on tensors [D], as on a cluster.
     """
-    gradient = _Quadratic(others_scale)
+    gradient = _quadratic(others_scale)
     workers = torch.tensor(0) if others_scale is None else torch.arange(WORKERS)
     with forked_generators(), muted(), torch.no_grad():
         seed_generators(seed)
         try:
             replica = SynchronousReplica(
-                copy.deepcopy(algorithm.rule),  # type: ignore[arg-type]
+                Method(copy.deepcopy(algorithm.rule), algorithm.between),
                 LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, lr=0.1)),
                 _Echo(is_stacked=others_scale is not None),
                 Keys.from_seed(0, workers),
-                AveragingOptions(),
-                Periods(),
-                lambda replica: None,
             )
             for step in range(STEPS):
                 averages = algorithm.schedule.averages and (step + 1) % PERIOD == 0
@@ -83,27 +81,20 @@ def _first_model(algorithm: Algorithm, others_scale: float | None, seed: int = 0
     return replica.x if others_scale is None else replica.x[0]
 
 
-class _Quadratic(NoGradient):
-    """The gradient of the squared distance from a target that differs between steps and workers."""
+def _quadratic(others_scale: float | None) -> FunctionGradient:
+    """Return the gradient of the squared distance from a target for each step and worker."""
+    x = random_models(WORKERS)
+    targets = torch.randn(STEPS, *x.shape, generator=torch.Generator().manual_seed(1)).double()
+    if others_scale is None:
+        x, targets = x[0], targets[:, 0]
+    else:
+        targets[:, 1:] *= others_scale
 
-    def __init__(self, others_scale: float | None):
-        super().__init__(WORKERS)
-        generator = torch.Generator().manual_seed(1)
-        self._targets = torch.randn(STEPS, *self.value.shape, generator=generator).double()
-        if others_scale is not None:
-            self._targets[:, 1:] *= others_scale
-            return
-        self._targets = self._targets[:, 0]
-        self.parameters = self.parameters[0]
-        self.value = self.value[0]
-        self.buffers = self.buffers[0]
+    def compute(x: Tensor, step: int) -> tuple[Tensor, Tensor]:
+        difference = x - targets[step]
+        return difference.square().sum(dim=-1) / 2, difference
 
-    def __call__(self, step: int) -> Tensor:
-        torch.sub(self.parameters, self._targets[step], out=self.value)
-        return self.losses(step)
-
-    def losses(self, step: int) -> Tensor:
-        return (self.parameters - self._targets[step]).square().sum(dim=-1) / 2
+    return FunctionGradient(x, compute)
 
 
 class _Echo(Comm):

@@ -9,18 +9,17 @@ import math
 import torch
 from torch import Tensor
 
+from decentral.core.gradient import FunctionGradient
 from decentral.core.keys import Keys
-from decentral.core.layout import Layout
+from decentral.core.local_optimizer import LocalOptimizer
+from decentral.core.method import Method
 from decentral.core.mixing import Mixing
-from decentral.core.reduction import Reduction
-from decentral.core.replica import AveragingOptions
 from decentral.core.rule import StepRule
-from decentral.core.segment import Averaging, Batches, Segment
+from decentral.core.segment import Averaging, Segment
 from decentral.core.stacked import StackedComm
-from decentral.core.synchronous import Periods, SynchronousReplica
+from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
 from decentral.topology import Topology
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
 
 MIN_STEPS = 200  # over which the growth is averaged
@@ -71,38 +70,17 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
 
 def _replica(rule: StepRule, topology: Topology) -> SynchronousReplica:
     """Build a simulation of `rule` on `topology`, with random models and zero gradients."""
-    gradient = NoGradient(topology.n)
+    gradient = FunctionGradient(random_models(topology.n), lambda x, step: (0 * x[:, 0], 0 * x))
     return SynchronousReplica(
-        rule,
+        Method(rule, Averaging.NEIGHBOURS),
         LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, lr=1.0)),
         StackedComm(topology.n, Mixing(topology), torch.float64),
         Keys(torch.zeros(topology.n, dtype=torch.int64), torch.zeros((), dtype=torch.int64)),
-        AveragingOptions(),
-        Periods(),
-        Repair(),
+        repair=Repair(),
     )
 
 
-class NoGradient:
-    """A `Gradient` that is always zero, for `n` random models with mean zero."""
-
-    def __init__(self, n: int):
-        generator = torch.Generator().manual_seed(0)
-        x = torch.randn(n, 4, dtype=torch.float64, generator=generator)
-        self.parameters = x - x.mean(dim=0)
-        self.layout = Layout({"x": x[0]})
-        self.buffers = x.new_zeros(n, 0)
-        self.counters: dict[str, Tensor] = {}
-        self.value = torch.zeros_like(x)
-        self.batches = Batches(1)
-        self.measures = False
-        self.variance: Tensor | None = None
-        self.reduction = Reduction()
-
-    def __call__(self, step: int) -> Tensor:
-        """Return a zero loss for each worker. The gradient stays zero."""
-        return self.losses(step)
-
-    def losses(self, step: int) -> Tensor:
-        """Return a zero loss for each worker."""
-        return self.value[:, 0]
+def random_models(n: int) -> Tensor:
+    """Return `n` small random models whose mean is zero. They are the same in each call."""
+    x = torch.randn(n, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    return x - x.mean(dim=0)

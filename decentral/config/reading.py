@@ -184,7 +184,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
 
 def _takes(section: Any, option: str) -> bool:
     """Return whether a config's `section` names a user's function with the parameter `option`."""
-    if isinstance(section, dict) and is_user_defined(name := section.get("name")):
+    if isinstance(section, dict) and is_user_defined(name := section.get("name", "")):
         from decentral.config.user_code import named_object  # imports torch
 
         with suppress(UserError, TypeError, ValueError):  # building the run reports a wrong name

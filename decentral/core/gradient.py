@@ -1,7 +1,9 @@
 """`Gradient`, through which the core reaches the model, the loss and the data."""
 
+from collections.abc import Callable
 from typing import Protocol
 
+import torch
 from torch import Tensor
 
 from decentral.core.layout import Layout
@@ -39,3 +41,30 @@ class Gradient(Protocol):
     def losses(self, step: int) -> Tensor:
         """Return the losses on the batch of `step`, [...], without computing a gradient."""
         ...
+
+
+class FunctionGradient:
+    """A `Gradient` without a module, for the parameters `x`, [..., D].
+
+    `compute(x, step)` returns the losses, [...], and their gradients, [..., D].
+    """
+
+    def __init__(self, x: Tensor, compute: Callable[[Tensor, int], tuple[Tensor, Tensor]]):
+        self.parameters = x
+        self.layout = Layout({"x": x.new_empty(x.shape[-1])})
+        self.buffers = x[..., :0]
+        self.counters: dict[str, Tensor] = {}
+        self.value = torch.zeros_like(x)
+        self.batches = Batches(1)
+        self.measures = False
+        self.variance: Tensor | None = None
+        self.reduction = Reduction()
+        self._compute = compute
+
+    def __call__(self, step: int) -> Tensor:
+        losses, gradient = self._compute(self.parameters, step)
+        self.parameters.grad = self.value.copy_(gradient)
+        return losses
+
+    def losses(self, step: int) -> Tensor:
+        return self._compute(self.parameters, step)[0]

@@ -19,13 +19,31 @@ mean.
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from scipy.sparse import csr_array
 
-from decentral.network.faults import Faults, MessageFaults
-from decentral.topology import Topology
+from decentral.core.topology import Topology
+
+
+class MessageFates(Protocol):
+    """Says which of k messages are lost in a step, bool [k], and how many steps late, int [k]."""
+
+    def lost(self, step: int) -> np.ndarray: ...
+
+    def late(self, step: int) -> np.ndarray: ...
+
+
+class LinkFaults(Protocol):
+    """The faults that lose or delay messages: see `Faults` in network/faults.py."""
+
+    @property
+    def delays(self) -> tuple[int, ...]: ...
+
+    def touches_links(self, step: int) -> bool: ...
+
+    def of_messages(self, senders: np.ndarray, receivers: np.ndarray) -> MessageFates: ...
 
 
 class Mixing:
@@ -44,7 +62,7 @@ class Mixing:
     def __init__(
         self,
         topology: Topology,
-        faults: Faults | None = None,
+        faults: LinkFaults | None = None,
         members: Sequence[int] | None = None,
         turn_steps: int = 1,
         sender_keeps: bool = False,
@@ -57,7 +75,7 @@ class Mixing:
         self._ids = np.arange(topology.n) if members is None else np.array(members, dtype=np.int64)
         self._turn_steps = turn_steps
         self._sender_keeps = sender_keeps
-        self._entries: dict[int, tuple[_Entries, MessageFaults]] = {}  # by position in the sequence
+        self._entries: dict[int, tuple[_Entries, MessageFates]] = {}  # by position in the sequence
         self._last: dict[int, tuple[np.ndarray, csr_array]] = {}  # last lost messages, and their W
         self._now: tuple[int, csr_array] | None = None  # the last step and its W
 
@@ -116,7 +134,7 @@ class Mixing:
         now = entries.without(lost, self._sender_keeps, late > 0)
         return now, {int(d): entries.only(late == d) for d in np.unique(late[late > 0])}
 
-    def _entries_of(self, turn: int) -> tuple[_Entries, MessageFaults]:
+    def _entries_of(self, turn: int) -> tuple[_Entries, MessageFates]:
         """Return the entries of the topology's matrix number `turn`, and its message faults."""
         assert self._faults is not None
         if turn not in self._entries:

@@ -16,20 +16,16 @@ from torch import Tensor
 
 from decentral.core.averaging.buffers import BufferAverages, with_change
 from decentral.core.averaging.checksums import make_equal_
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.averaging.models import ModelAverage, Models, PendingAverage
 from decentral.core.averaging.overlap import Overlap
 from decentral.core.comm import Comm, Finish, Pending, PendingMean
 from decentral.core.keys import Keys
+from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.measurements import sketch, squared_distance
 from decentral.core.segment import Averaging
 from decentral.core.weighting import Weighting, scaled_step
 from decentral.errors import UserError
-from decentral.network.averaging.encoded import start_change
-from decentral.network.averaging.error_feedback import ErrorFeedback
-from decentral.network.codecs.encoding import Compressor
-from decentral.training.clipping import Clipping
-from decentral.training.interfaces import Outer
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.utils.counter_random import hash64
 
 REBOUND = (
@@ -42,14 +38,28 @@ NOT_PASSED = (
 )
 
 
+class Wire(Protocol):
+    """A codec for the messages between neighbours: see network/codecs/."""
+
+    def start_change(self, comm: Comm, v: Tensor, step: int, key: Tensor) -> Pending: ...
+
+
+class OuterOptimizer(Protocol):
+    """Turns a global average into the next model: see `Outer` in training/interfaces.py."""
+
+    def start(self, x: Tensor) -> dict[str, Tensor]: ...
+
+    def apply(
+        self, average: Tensor, state: dict[str, Tensor], lr: float, threads: int | None
+    ) -> Tensor: ...
+
+
 class Sender(Protocol):
-    """Computes a step's gradient, and starts its average. step_sender.py has the details."""
+    """Computes a step's gradient, and starts its average: see training/step_sender.py."""
 
     sends_models: bool
 
-    def step_and_send(
-        self, replica: Replica, optimizer: LocalOptimizer, encoded: ModelAverage | None
-    ) -> PendingAverage: ...
+    def step_and_send(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage: ...
 
     def send_gradient(
         self, replica: Replica, average_whole_: Callable[[Tensor], None]
@@ -78,17 +88,17 @@ class AveragingOptions:
         sender: Starts the average of a step on a cluster, if the rule declares an `early_message`.
     """
 
-    outer: Outer | None = None
+    outer: OuterOptimizer | None = None
     outer_device: torch.device | str | None = None
     outer_threads: int | None = None
-    wire: Compressor | None = None
+    wire: Wire | None = None
     averages: Mapping[Averaging, ModelAverage] = field(default_factory=dict)
     overlap: bool = False
     quantizes: bool = False
     average_buffers: bool = True
     watches_drift: bool = False
     estimates_consensus: bool = False
-    clips: Clipping | None = None
+    clips: Callable[[Tensor, int, Comm, int], None] | None = None
     weighting: Weighting | None = None
     loss_scale: Tensor | None = None
     sender: Sender | None = None
@@ -109,7 +119,7 @@ class Replica:
         step: Number of the current step, starting at 0.
         averaging: With whom the schedule averages in the current step: `Averaging.NOBODY`,
             `NEIGHBOURS`, `GROUP` or `EVERYONE`.
-        errors: The error feedback of global means with `bits`.
+        errors: What the codec of global means carries from one mean to the next.
         outer_device: Device on which an outer model belongs.
         outer_threads: Number of threads for outer steps, or None for torch's current setting.
     """
@@ -137,9 +147,9 @@ class Replica:
         self.anchors_may_differ = True
         self.is_replaced = self.x.new_zeros(self.x.shape[:-1], dtype=torch.bool)  # see `Models`
         self.quantizes = options.quantizes
-        self.errors = ErrorFeedback()
+        self.errors = CodecState()
         self.lr_of_all: float | None = None  # set while workers may have different rates
-        self._local_optimizer = optimizer
+        self.local_optimizer = optimizer
         self._started: PendingAverage | None = None  # from `local_step` until `average`
         self._keys = keys
         self._options = options
@@ -172,7 +182,7 @@ class Replica:
     @property
     def lr(self) -> float:
         """The learning rate of this step, gamma."""
-        return float(self._local_optimizer.optimizer.param_groups[0]["lr"])
+        return float(self.local_optimizer.optimizer.param_groups[0]["lr"])
 
     @property
     def common_lr(self) -> float:
@@ -218,7 +228,7 @@ class Replica:
 
         A parameter that has got no gradient is skipped, unless `direction` is nonzero for it.
         """
-        self._local_optimizer.descend(direction)
+        self.local_optimizer.descend(direction)
 
     def local_step(
         self, correction: Tensor | None = None, sends: bool = False
@@ -236,7 +246,7 @@ class Replica:
         averages = self.averaging is not Averaging.NOBODY and self.comm.n > 1 and self.x.numel() > 0
         if sends and averages and correction is None and sender is not None and sender.sends_models:
             encoded = self._averages.get(self.averaging)
-            self._started = sender.step_and_send(self, self._local_optimizer, encoded)
+            self._started = sender.step_and_send(self, encoded)
             return self._started
         self.start_local_step(correction)()
         return None
@@ -249,7 +259,7 @@ class Replica:
         scale = self.loss_scale
         if scale is not None and correction is not None:  # the scale applies to the gradient only
             correction = (correction / scale).to(correction.dtype)
-        step = self._local_optimizer.start_step(self.step, self.comm, correction)
+        step = self.local_optimizer.start_step(self.step, self.comm, correction)
         return step if scale is None else partial(scaled_step, self.x, step, scale)
 
     def losses(self) -> Tensor:
@@ -384,13 +394,13 @@ class Replica:
         if buffers.numel():
             buffers.copy_(self.buffer_averages.result(buffers, message, self.comm.n))
 
-    def start_change(self, v: Tensor, step: int, wire: Compressor) -> Pending:
+    def start_change(self, v: Tensor, step: int, wire: Wire) -> Pending:
         """Start gossiping v, encoded by the codec `wire`, and return a function that waits.
 
         That function returns the change to add to v: sum_j W(step)_ij (Q_j - Q_i), where Q_j is
         worker j's v after encoding and decoding.
         """
-        return start_change(self.comm, v, step, wire, self.key())
+        return wire.start_change(self.comm, v, step, self.key())
 
     def start_exact(self, v: Tensor, averaging: Averaging, step: int) -> Pending:
         """Start averaging v without a codec, and return a function that waits for the average."""

@@ -3,75 +3,39 @@
 Engines run whole segments. A user's training loop runs one step at a time.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from decentral.core.averaging.models import PendingAverage
 from decentral.core.comm import Comm, accumulation_dtype, is_finite
+from decentral.core.extensions import Extension, Recipe
 from decentral.core.keys import Keys
+from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.measurements import CHECK_EVERY, per_worker
+from decentral.core.method import Method
 from decentral.core.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.core.rule import StepRule
 from decentral.core.segment import Averaging, Report, Segment
 from decentral.errors import UserError
-from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP
-from decentral.training.ddp_recipe import (
-    COEFFICIENT,
-    DdpRecipe,
-    DelayedClipping,
-    initial_coefficient,
-    update_coefficient_,
-)
-from decentral.training.ema import Ema
-from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
-from decentral.training.model.changed_tensors import WorkerTensors
-from decentral.training.model.changed_values import restore_attributes, stored_attributes
-from decentral.training.step_hooks import StepHooks
-from decentral.training.unused_by_all import UnusedByAll
-
-
-class Periods(NamedTuple):
-    """How often workers average between two global averages.
-
-    Attributes:
-        gossip: Number of steps between averages with neighbours.
-        group: Number of steps between averages within groups, or None if there are no groups.
-    """
-
-    gossip: int = 1
-    group: int | None = None
-
-    def averaging_at(self, step: int, segment: Segment) -> Averaging:
-        """Return who averages at `step`: all workers, each group, neighbours or nobody."""
-        if step == segment.stop - 1 and segment.global_average:
-            return Averaging.EVERYONE
-        if self.group is not None and (step + 1) % self.group == 0:
-            return Averaging.GROUP
-        if segment.between is Averaging.NEIGHBOURS and (step + 1) % self.gossip:
-            return Averaging.NOBODY
-        return segment.between
 
 
 class SynchronousReplica(Replica):
     """A `Replica` together with its step rule and the loop over steps.
 
     Args:
-        rule: The step rule.
+        method: The method, whose rule must be synchronous.
         optimizer: The parameters, their gradient and the local optimizer.
         comm: The connection to the other workers.
         keys: The source of the rule's random bits.
         options: How to average.
-        periods: When to average between global averages.
         repair: Called after each step to restore workers whose model is not finite.
-        recipe: The warm-up and the conversion of `algorithm.ddp_recipe`, if that is set.
-        tensors: Reaches the workers' other tensors, if the model or the loss has any.
-        ema: The moving average to update after each step, if the run keeps one.
-        hooks: The task's `before_step` and `after_step`, if it has one of them.
+        recipe: Replaces the rule during a warm-up.
+        extensions: What else takes part in each step, in this order.
 
     Attributes:
         has_mean_gradient: Whether the user's loop has already averaged this step's gradient.
@@ -79,39 +43,31 @@ class SynchronousReplica(Replica):
 
     def __init__(
         self,
-        rule: StepRule,
+        method: Method,
         optimizer: LocalOptimizer,
         comm: Comm,
         keys: Keys,
-        options: AveragingOptions,
-        periods: Periods,
-        repair: Callable[[SynchronousReplica], None],
-        recipe: DdpRecipe | None = None,
-        tensors: WorkerTensors | None = None,
-        ema: Ema | None = None,
-        hooks: StepHooks | None = None,
+        options: AveragingOptions = AveragingOptions(),  # noqa: B008 it is frozen
+        repair: Callable[[SynchronousReplica], None] = lambda replica: None,
+        recipe: Recipe | None = None,
+        extensions: Sequence[Extension] = (),
     ):
         super().__init__(optimizer, comm, keys, options)
-        self._rule = rule
+        self.method = method
         self.recipe = recipe
-        self.tensors = tensors
-        self.ema = ema
-        self._hooks = hooks
         self.optimizer = optimizer.optimizer
-        self.parameter_steps = optimizer.steps
-        # A tracker or a correction is no reason for weight decay. The direction of other rules may
-        # be a mean gradient, with which all workers must take the same step.
-        optimizer.decays_unused = not rule.plain_sgd and rule.requires is None
-        gradient = self.passes.gradient
-        self._unused_by_all = UnusedByAll(gradient) if gradient.reduction.finds_unused else None
-        self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
-        self.periods = periods
         self.has_mean_gradient = False
+        self._rule = cast(StepRule, method.rule)
         self._repair = repair
+        self._extensions = extensions
         self._pending_average: Callable[[], None] | None = None
         self._sent: Tensor | None = None  # reused for the copy of x in a pending average
         self.reset_state()
+
+    def extension[T](self, kind: type[T]) -> T | None:
+        """Return the extension of this `kind`, or None."""
+        return next((each for each in self._extensions if isinstance(each, kind)), None)
 
     @property
     def rule(self) -> StepRule:
@@ -139,8 +95,8 @@ class SynchronousReplica(Replica):
         self.forget_exchanges()
         self._set_anchor()
         self._rule.start(self)
-        if self.recipe is not None and self.passes.gradient.reduction.clip_norm is not None:
-            self.state[COEFFICIENT] = initial_coefficient(self.x)
+        if self.recipe is not None:
+            self.recipe.start(self)
         if self._options.outer is not None:
             self.state |= self._options.outer.start(self.x.to(self.outer_device))
 
@@ -153,7 +109,7 @@ class SynchronousReplica(Replica):
         if self.overlap is not None:
             self.overlap.clear()
 
-    def run(
+    def run_steps(
         self, segment: Segment, stops_before: Callable[[int], bool] = lambda step: False
     ) -> Report:
         """Run the steps of `segment`, and return their report.
@@ -169,7 +125,7 @@ class SynchronousReplica(Replica):
         lr = self.lr
         stop = segment.start
         failed_before = self.comm.failure is not None
-        with torch.no_grad(), self._local_optimizer.following(segment):
+        with torch.no_grad(), self.local_optimizer.following(segment):
             for step in range(segment.start, segment.stop):
                 lr = self.lr
                 stop = step + 1
@@ -195,7 +151,7 @@ class SynchronousReplica(Replica):
         """Return whether workers communicate in the one step that `segment` describes."""
         if self.is_warmup(segment.start) or (self.overlap is not None and self.overlap.is_busy):
             return True
-        alone = self.periods.averaging_at(segment.start, segment) is Averaging.NOBODY
+        alone = self.method.averaging_at(segment.start, segment) is Averaging.NOBODY
         return not (alone and (self._rule.plain_average or self._rule.is_local(segment.start)))
 
     def run_step(self, segment: Segment, step: int) -> None:
@@ -206,8 +162,8 @@ class SynchronousReplica(Replica):
         if segment.measures_noise:
             passes.gradient.measures = is_last
         passes.has_loss = False
-        if self._hooks is not None:
-            self._hooks.call(BEFORE_STEP, segment, step)
+        for extension in self._extensions:
+            extension.before_step(segment, step)
         address = self.x.data_ptr()
         if self.overlap is not None:
             self.overlap.send(self.models(), step)
@@ -217,14 +173,12 @@ class SynchronousReplica(Replica):
             raise UserError(REBOUND, "algorithm")
         if self._started is not None:  # its messages would overwrite the next gradient
             raise UserError(NOT_PASSED, "algorithm")
-        passes.finish_step(None if self.scaling is None else self.scaling.overflowed)
+        passes.finish_step(self.local_optimizer.overflowed)
         self._record_once()
         self.repair_and_anchor(step, is_last and segment.global_average and self.overlap is None)
-        if self._hooks is not None:  # after the anchor is set, which must be equal on all workers
-            self._hooks.call(AFTER_STEP, segment, step)
-        if self.ema is not None:
-            self.ema.update(step, None if self.weighting is None else self.weighting.shares(step))
-        self._local_optimizer.step_schedule(segment, step)
+        for extension in self._extensions:  # after the anchor is set, which all workers must share
+            extension.after_step(self, segment, step)
+        self.local_optimizer.step_schedule(segment, step)
 
     def repair_and_anchor(self, step: int, has_averaged: bool) -> None:
         """End `step`: restore workers that are not finite, and keep a model that all now share."""
@@ -234,33 +188,9 @@ class SynchronousReplica(Replica):
         if self.ends_warmup(step):  # these errors are gradients, and later ones are not
             self.errors.clear()
 
-    @contextmanager
-    def following_recipe(self, step: int) -> Iterator[None]:
-        """Within the context, clip and step as `recipe` prescribes for `step`."""
-        recipe, reduction = self.recipe, self.passes.gradient.reduction
-        if recipe is None:
-            yield
-            return
-        if recipe.is_warmup(step):
-            yield
-            if reduction.clip_norm is not None and reduction.length is not None:
-                update_coefficient_(self.state[COEFFICIENT], reduction.length, reduction.clip_norm)
-            return
-        if not recipe.has_switched:
-            self.comm.free_buffers()  # later exchanges cannot reuse the warm-up's buffers
-        clipping = None
-        if reduction.clip_norm is not None:
-            clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)
-        steps = self.parameter_steps if self.parameter_steps.is_separate else None
-        k = recipe.mixing_workers(self.comm)
-        reduction.delayed_clipping = clipping
-        try:
-            with recipe.converted(self.comm.n, k, steps):
-                yield
-        finally:
-            reduction.delayed_clipping = None
-        if clipping is not None:
-            clipping.finish(recipe.clipping_factor(self.comm.n, k))
+    def following_recipe(self, step: int) -> AbstractContextManager[None]:
+        """Return the context in which workers clip and step as `recipe` prescribes for `step`."""
+        return nullcontext() if self.recipe is None else self.recipe.following(self, step)
 
     def mix_(self, v: Tensor) -> None:
         """Average v in place. If v is the model, also measure it and average its buffers."""
@@ -313,8 +243,8 @@ class SynchronousReplica(Replica):
         with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):
             finish_mean()
         targets = wait_for_targets()
-        if self._unused_by_all is not None and self.rule.one_model:
-            self._unused_by_all(gradient, self.comm, self.step)
+        if self.rule.one_model:
+            self.local_optimizer.prepare_common_step(gradient, self.comm, self.step)
         reduction.finish_mean_(gradient, targets)
         return gradient
 
@@ -373,15 +303,13 @@ class SynchronousReplica(Replica):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the replica's state as tensors and plain numbers. Tensors are not copied."""
-        scheduler = self._local_optimizer.scheduler
         state = {
             "x": self.x,
             "buffers": self.buffers,
             "anchor": self.anchor,
             "counters": self.counters,
             "state": self.state,
-            "optimizer": self.optimizer.state_dict(),
-            "scheduler": scheduler.state_dict() if scheduler else None,
+            **self.local_optimizer.state_dict(),
             "bytes_sent": self.comm.bytes_sent,
             "history": self.comm.history,
         }
@@ -391,18 +319,8 @@ class SynchronousReplica(Replica):
             state["errors"] = errors
         if self.weighting is not None:
             state["step"] = self.step  # determines which workers are drawn
-        if self.parameter_steps.is_separate:
-            state["parameter_steps"] = self.parameter_steps.state_dict()
-        if self._local_optimizer.schedule_lead:
-            state["schedule_lead"] = self._local_optimizer.schedule_lead
-        if self.scaling is not None:
-            state["loss_scaling"] = self.scaling.state_dict()
-        if self.ema is not None:
-            state |= self.ema.state_dict()
-        if self._hooks is not None:
-            state["paused"] = sorted(self._hooks.paused)
-        if not type(self._rule).step.__module__.startswith("decentral."):  # ours are stateless
-            state["rule"] = stored_attributes(self._rule)
+        for extension in self._extensions:
+            state |= extension.state_dict()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -420,18 +338,8 @@ class SynchronousReplica(Replica):
         device = self.x.device
         self.errors.load_state_dict(state.get("errors", {}), device)
         self.state = {name: t.to(device, copy=True) for name, t in state["state"].items()}
-        load_optimizer(self.optimizer, state["optimizer"])
-        self.parameter_steps.load_state_dict(state.get("parameter_steps", {}))
-        if self.scaling is not None:
-            self.scaling.load_state_dict(state["loss_scaling"])
-        if self.ema is not None:
-            self.ema.load_state_dict(state)
-        if self._hooks is not None and "paused" in state:  # a resume may add hooks
-            self._hooks.paused = frozenset(state["paused"])
-        restore_attributes(self._rule, state.get("rule", {}), device)
-        if (scheduler := self._local_optimizer.scheduler) is not None:
-            scheduler.load_state_dict(state["scheduler"])
-        self._local_optimizer.schedule_lead = state.get("schedule_lead", 0)
+        for part in self.local_optimizer, *self._extensions:
+            part.load_state_dict(state)
         history = {
             number: [(step, x.to(device, copy=True)) for step, x in past]
             for number, past in state["history"].items()
@@ -443,10 +351,11 @@ class SynchronousReplica(Replica):
         if not self.has_mean_gradient:
             self.clip_(gradient)
             self.rule.average_gradient_(self, gradient)
-        if self.scaling is not None:  # as in DDP, all skip the update if one worker has overflowed
-            self.mean_(share := self.scaling.overflowed.unsqueeze(-1).float())
-            self.scaling.overflowed = share.squeeze(-1) > 0
-            self.errors.clear_if(self.scaling.overflowed.any())
+        if (overflowed := self.local_optimizer.overflowed) is not None:
+            # As in DDP, all skip the update if one worker has overflowed.
+            self.mean_(share := overflowed.unsqueeze(-1).float())
+            overflowed.copy_(share.squeeze(-1) > 0)
+            self.errors.clear_if(overflowed.any())
         self.has_mean_gradient = False
 
     def _start_average(
@@ -472,7 +381,7 @@ class SynchronousReplica(Replica):
     def _prepare_step(self, segment: Segment, step: int) -> None:
         """Set the step number, and select who averages, who trains and what is measured in it."""
         self.step = step
-        self.averaging = self.periods.averaging_at(step, segment)
+        self.averaging = self.method.averaging_at(step, segment)
         if self.is_warmup(step):  # the models are equal already
             self.averaging = Averaging.NOBODY
         self.passes.prepare(segment, step, self.activity())

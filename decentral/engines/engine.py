@@ -1,15 +1,14 @@
 """The interface of the two engines: simulator/engine.py and cluster/engine.py."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol
 
 import numpy as np
 from torch import Tensor, nn
 
-from decentral.core.coordinator.failures import Failure
-from decentral.core.segment import Report, Segment
+from decentral.core.coordinator.engine import Engine
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.experiment import Experiment
 from decentral.records.storage import Storage, Written
@@ -18,40 +17,15 @@ from decentral.topology.timing.clock import Clock
 STOP_DELAY_S = 1.0  # a call of at most this duration finishes despite a request to stop
 
 
-class Engine(Protocol):
-    """Owns the workers of a run until `close`. Arrays in reports have one entry per member.
-
-    If workers fail during a call, the remaining workers complete it and `members` changes. A
-    WorkerError that names the worker and step is raised if a worker's code fails, or if too few
-    workers are left.
-    """
+class RunEngine(Engine, Protocol):
+    """An `Engine` that also evaluates, saves and stops its workers, and owns them until `close`."""
 
     experiment: Experiment  # with its `trial`, which an engine may add as it starts
-    ahead_s: float = 0.0  # seconds of future work that `run` should be given in `ahead`
-
-    @property
-    def failures(self) -> list[Failure]:
-        """The worker failures so far, each with the time that the other workers took to recover."""
-        return []
-
-    @property
-    def absent(self) -> dict[str, int]:
-        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
-        return {}
-
-    @property
-    def members(self) -> tuple[int, ...]:
-        """The sorted ids of the running workers."""
-        ...
 
     @property
     def machines(self) -> dict[int, str]:
         """The machine of each member. Empty in the simulator."""
         return {}
-
-    @property
-    def stop_reason(self) -> str | None:
-        """The failure because of which the run must end, after `defer_stops`; otherwise None."""
 
     @property
     def is_at_risk(self) -> bool:
@@ -72,65 +46,21 @@ class Engine(Protocol):
         """Return whether the members hold an intact state of `step`, after a WorkerError."""
         return False
 
-    def defer_stops(self) -> None:
-        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
-
     def stop_when(self, wants_stop: Callable[[], bool]) -> None:
         """Poll `wants_stop` during long calls. Once it has returned True, the run must stop.
 
-        `run` may then end before its segment does, after at least one step.
+        `train` may then end before its segment does, after at least one step.
         """
 
     def pause_when(self, wants_pause: Callable[[], bool]) -> None:
-        """Poll `wants_pause` in `run`, which then ends early as for a stop. The run continues."""
-
-    @property
-    def is_ahead(self) -> bool:
-        """Whether the workers have run segments from `ahead` that `run` has not reported yet."""
-        return False
+        """Poll `wants_pause` in `train`, which then ends early as for a stop. The run continues."""
 
     def event_queue(self, clock: Clock) -> EventHeap | None:
         """Build the queue that orders the events of workers, if the engine needs a special one."""
 
-    def bytes_sent(self) -> int:
-        """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""
-        ...
-
     def step_seconds(self) -> np.ndarray:
         """Measure each worker's seconds per local step, shape [n], without changing any state."""
         ...
-
-    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
-        """Run a range of steps on all workers, wait for it to finish, and return its report.
-
-        Args:
-            segment: The range of steps to run.
-            ahead: The ranges that the next calls will run. The engine may start them early, because
-                the caller does not access the workers' state in between.
-        """
-        ...
-
-    def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue with only the workers in `members`, on the topology for these workers.
-
-        Args:
-            members: Sorted worker ids. All other workers leave.
-            new: The members that start from the mean of the other members. This may include an
-                existing worker that lost its state. At least one member must not be new.
-        """
-
-    def renumber(self, members: Sequence[int]) -> None:
-        """Give the workers the ids in `members`, to match a checkpoint that will be loaded.
-
-        Call this before the first step. `members` is sorted, and has at most one id per worker.
-        """
-
-    def replacements(self, absent: Sequence[int]) -> list[int]:
-        """Return the sorted `absent` workers that have started and can join through `regroup`.
-
-        This also starts the remaining absent workers if resources allow, without waiting for them.
-        """
-        return []
 
     def evaluate(
         self, grace_s: float = math.inf
@@ -174,10 +104,6 @@ class Engine(Protocol):
     def changed_paths(self) -> list[str]:
         """Return the paths of the values that have changed in one worker's model and loss."""
         return []
-
-    def not_finite_tensors(self) -> dict[int, set[str]]:
-        """Return the names of each worker's untrained tensors that contain a NaN or an infinity."""
-        return {}
 
     def check_storage(self, storage: Storage) -> None:
         """Find the workers that cannot use `storage`, whose files then pass through the driver."""

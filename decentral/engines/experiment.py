@@ -45,7 +45,7 @@ from decentral.core.comm import Comm, accumulation_dtype
 from decentral.core.keys import Keys
 from decentral.core.layout import Layout
 from decentral.core.mixing import Mixing
-from decentral.core.synchronous import Periods, SynchronousReplica
+from decentral.core.synchronous import SynchronousReplica
 from decentral.core.weighting import Participation, Weighting
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
@@ -74,7 +74,6 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.ema import Ema
 from decentral.training.interfaces import EditableGradient
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.changed_tensors import WorkerTensors, load_attributes
 from decentral.training.model.flat_model import FlatModel, float_buffers, trained_parts, with_queues
 from decentral.training.model.loss_parameters import check_loss_layers, with_trained_loss
@@ -95,6 +94,7 @@ from decentral.training.optim.parameter_groups import for_model
 from decentral.training.recovery import Repair
 from decentral.training.step_hooks import StepHooks, with_hooks
 from decentral.training.step_sender import StepSender
+from decentral.training.worker_optimizer import WorkerOptimizer
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_LARGE_PARAMETERS = 10**7
@@ -339,7 +339,7 @@ class Experiment:
             loss_scale=self.loss_scale(workers, members),
             sender=sender,
         )
-        optimizer = LocalOptimizer(
+        optimizer = WorkerOptimizer(
             gradient,
             self.make_optimizer,
             self.make_scheduler,
@@ -363,18 +363,14 @@ class Experiment:
                 self.paused,
                 self.data_edits,
             )
-        return SynchronousReplica(
-            algorithm.rule,
+        return algorithm.replica(
             optimizer,
             comm,
             Keys.from_seed(self.config.seed, workers),
             options,
-            Periods(algorithm.gossip_period, algorithm.schedule.group_period),
             Repair(workers.reshape(-1).tolist(), gradient.layout.name_at),
             algorithm.recipe(self.config.steps, optimizer.optimizer),
-            tensors,
-            ema,
-            hooks,
+            [*filter(None, (hooks, ema, tensors))],
         )
 
     @cached_property

@@ -17,7 +17,6 @@ from decentral.config.reading import Source, check_cluster, load, with_expanded_
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets, snapshot_of_objects
 from decentral.core.coordinator.columns import PASSES
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.coordinator.time_split import TimeSplit
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
@@ -28,7 +27,8 @@ from decentral.engines.checkpoints.resuming import Resumed, resumed_run
 from decentral.engines.checks.first_batches import check_distinct_batches, first_batches
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.loop.advice import announce, announce_evaluation
 from decentral.engines.loop.callbacks import Callback, check_callbacks
@@ -340,7 +340,7 @@ def _execute(
     ):
         experiment = engine.experiment
         announce_evaluation(experiment)
-        coordinator = Coordinator(experiment, engine, watcher.evaluate, times, advisers(engine))
+        coordinator = RunCoordinator(experiment, engine, watcher.evaluate, times, advisers(engine))
         coordinator.evaluator.wants_stop = watcher.wants_stop
         output.load_checkpoint(coordinator, engine)
         if resumed is not None:
@@ -407,7 +407,7 @@ def _advising_resume(config: Config, out: Path | None, output: Output) -> Iterat
         raise
 
 
-def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -> None:
+def _begin_resumed(resumed: Resumed, coordinator: RunCoordinator, output: Output) -> None:
     """Announce the step of the loaded checkpoint, and record and apply changed settings."""
     say(f"resuming from step {coordinator.step}")
     if resumed.notice is not None:
@@ -501,13 +501,22 @@ def _count_initial_workers(config: Config) -> int:
     return count_initial_workers(config)
 
 
-def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Engine:
+def simulator_of(experiment: Experiment) -> Simulator:
+    """Return the simulator of workers, or of sites if the run has `over`."""
+    if experiment.config.over is None:
+        return Simulator(experiment)
+    from decentral.sites.simulated.engine import SiteSimulator
+
+    return SiteSimulator(experiment)
+
+
+def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> RunEngine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
         experiment = with_trial(experiment)
         workers = range(min(2, experiment.config.workers))
         check_distinct_batches(experiment, first_batches(experiment, workers))
-        return Simulator(experiment)
+        return simulator_of(experiment)
     with watcher.showing_wait("starting the workers on Ray"):
         with without_garbage_collection():
             from decentral.engines.cluster.engine import RayEngine  # importing ray is slow
@@ -516,7 +525,7 @@ def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> En
 
 
 def _summary(
-    experiment: Experiment, coordinator: Coordinator, output: Output, status: str
+    experiment: Experiment, coordinator: RunCoordinator, output: Output, status: str
 ) -> dict[str, Any]:
     topology = experiment.topology
     summary = summary_of(

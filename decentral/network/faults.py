@@ -6,7 +6,6 @@ engines and a resumed run have the same ones. validation.py checks that they fit
 
 import math
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -22,21 +21,13 @@ from decentral.config.faults import (
     LoseFault,
     SlowFault,
 )
+from decentral.core.coordinator.plan import Changes
 from decentral.utils.counter_random import hash64, uniform_float
 
 # Keep these draws independent of each other, and of other uses of the same seed.
 _LOSE, _DELAY, _CHURN = (int.from_bytes(word, "little") for word in (b"lose", b"delay", b"churn"))
 
 DRAWS_AHEAD = 2**20  # random draws per search for the next membership change, about 0.1 s
-
-
-@dataclass(frozen=True)
-class Changes:
-    """The sorted ids of the workers that are killed, leave or join before a step."""
-
-    killed: tuple[int, ...] = ()
-    left: tuple[int, ...] = ()
-    joined: tuple[int, ...] = ()
 
 
 class Faults:

@@ -25,6 +25,10 @@ loss that takes the model itself may interpret the elements differently."""
 class BatchedDataset(Dataset[Batch]):
     """A data set that computes a whole batch at once, which is faster than sample by sample."""
 
+    def without_augmentation(self) -> Data:
+        """Return the same samples as they are evaluated."""
+        return self
+
     def batch(self, indices: Tensor) -> Batch:
         """Return one tensor [k, ...] for each element of the samples at `indices`, [k]."""
         raise NotImplementedError

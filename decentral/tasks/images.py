@@ -92,12 +92,14 @@ class Augmented(BatchedDataset):
 
     def __init__(self, x: Tensor, y: Tensor, pad: int):
         self.targets = y
-        self.originals = x, y
         self._x = x
         self._pad = pad
 
     def __len__(self) -> int:
         return len(self._x)
+
+    def without_augmentation(self) -> Data:
+        return self._x, self.targets
 
     def batch(self, indices: Tensor) -> Batch:
         # NumPy is faster here: it copies whole rows of bytes, and waits for no other thread.

@@ -77,7 +77,9 @@ def _keep_mixing(graph: nx.Graph) -> bool:
     if lacks_loops or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
         return False
     if nx.number_of_selfloops(graph):
-        repaired = _repair_rounding(csr_array(nx.to_scipy_sparse_array(graph, dtype=float).T))
+        repaired = _repair_rounding(
+            csr_array(nx.to_scipy_sparse_array(graph, dtype=np.dtype(float)).T)
+        )
         if repaired is not None:
             for u, v, data in graph.edges(data=True):
                 data["weight"] = float(repaired[v, u])

@@ -25,8 +25,8 @@ from decentral.core.stacked import StackedComm
 from decentral.core.weighting import scaled_step
 from decentral.network.matchings import Matchings
 from decentral.training.interfaces import GradientOfSome
-from decentral.training.local_optimizer import load_optimizer
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
+from decentral.training.worker_optimizer import load_optimizer
 from decentral.utils.counter_random import hash64
 
 
@@ -334,7 +334,7 @@ class StackedReplicas(AsynchronousReplica):
         """The outer model that workers share through a bucket, [D], or None without a bucket."""
         return None
 
-    def run(self, segment: Segment) -> Report:
+    def run_steps(self, segment: Segment) -> Report:
         """Simulate the gradient and exchange events of `segment`, and return the measurements."""
         with torch.no_grad():
             for event in segment.async_events:

@@ -29,10 +29,12 @@ from decentral.core.comm import Comm, accumulation_dtype
 from decentral.core.mixing import Mixing
 from decentral.core.norms import norm
 from decentral.core.reduction import Reduction, clip_coefficient
+from decentral.core.replica import Replica
 from decentral.core.rule import StepRule
 from decentral.topology.theory import effective_neighbours_of_method
 from decentral.training.parameter_steps import ParameterSteps
 from decentral.training.shaped_optimizer import ShapedOptimizer
+from decentral.training.worker_optimizer import steps_of
 from decentral.utils.messages import say_once
 
 # A key of each parameter group, so that it is saved and copied with the optimizer's state. Its
@@ -102,6 +104,38 @@ class DdpRecipe:
     def is_warmup(self, step: int) -> bool:
         """Return whether the current or a later `step` averages gradients."""
         return step < self.warmup_steps and not self.has_switched
+
+    def start(self, replica: Replica) -> None:
+        """Add the clipping coefficient to `replica.state`, if the run clips."""
+        if replica.passes.gradient.reduction.clip_norm is not None:
+            replica.state[COEFFICIENT] = initial_coefficient(replica.x)
+
+    @contextmanager
+    def following(self, replica: Replica, step: int) -> Iterator[None]:
+        """Within the context, `replica` clips and steps as the recipe prescribes for `step`."""
+        reduction = replica.passes.gradient.reduction
+        if self.is_warmup(step):
+            yield
+            if reduction.clip_norm is not None and reduction.length is not None:
+                update_coefficient_(
+                    replica.state[COEFFICIENT], reduction.length, reduction.clip_norm
+                )
+            return
+        if not self.has_switched:
+            replica.comm.free_buffers()  # later exchanges cannot reuse the warm-up's buffers
+        clipping = None
+        if reduction.clip_norm is not None:
+            clipping = DelayedClipping(reduction, replica.state[COEFFICIENT], replica.shapes)
+        steps = steps_of(replica) if steps_of(replica).is_separate else None
+        k = self.mixing_workers(replica.comm)
+        reduction.delayed_clipping = clipping
+        try:
+            with self.converted(replica.comm.n, k, steps):
+                yield
+        finally:
+            reduction.delayed_clipping = None
+        if clipping is not None:
+            clipping.finish(self.clipping_factor(replica.comm.n, k))
 
     def mixing_workers(self, comm: Comm) -> float:
         """Return k for the workers that `comm` connects, and print a new k below n."""

@@ -14,12 +14,15 @@ import torch
 from torch import Tensor
 
 from decentral.core.comm import BLOCK_BYTES, accumulation_dtype
+from decentral.core.extensions import Extension
+from decentral.core.replica import Replica
+from decentral.core.segment import Segment
 
 MIN_BLOCK_SIZE = 2**10  # per worker; many stacked workers would otherwise get very short rows
 STATE_KEYS = "ema", "ema_buffers", "ema_weight"
 
 
-class Ema:
+class Ema(Extension):
     """The moving average of parameters `x`, [..., D], and float `buffers`, [..., B].
 
     As in torch's `AveragedModel`, the first update is a copy.
@@ -45,6 +48,9 @@ class Ema:
         self.x = x.to(dtype, copy=True)
         self.buffers = buffers.to(dtype, copy=True)
         self.weight = x.new_ones(*x.shape[:-1], 1, dtype=torch.float64)
+
+    def after_step(self, replica: Replica, segment: Segment, step: int) -> None:
+        self.update(step, None if replica.weighting is None else replica.weighting.shares(step))
 
     def update(self, step: int, weight: Tensor | None = None) -> None:
         """Add the model after the step with index `step`. Values that are not finite are skipped.

@@ -21,6 +21,7 @@ from decentral.training.ema import Ema
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
+from decentral.training.worker_optimizer import steps_of
 from decentral.utils.messages import warn
 
 
@@ -110,7 +111,7 @@ def _equalize_parameter_steps(replica: SynchronousReplica, comm: PeerComm, new: 
     """Give all workers equal step counts, since disconnected ones may skip different steps."""
     if not replica.passes.gradient.reduction.finds_unused:
         return
-    steps = replica.parameter_steps
+    steps = steps_of(replica)
     is_common = torch.tensor([not steps.is_separate], dtype=torch.float32, device=new.device)
     if not comm.minimum(is_common, 0, counted=False):
         steps.separate()
@@ -127,13 +128,14 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     """
     comm = replica.comm
     one_model = replica.rule.one_model
+    ema = replica.extension(Ema)
     all_buffers = [replica.buffers]
     tensors = [replica.x, replica.anchor]
-    if replica.ema is not None and replica.weighting is not None:
-        _take_weighted_ema(replica, replica.ema, new)
-    elif replica.ema is not None:
-        all_buffers.append(replica.ema.buffers)
-        tensors += [replica.ema.x, replica.ema.weight]
+    if ema is not None and replica.weighting is not None:
+        _take_weighted_ema(replica, ema, new)
+    elif ema is not None:
+        all_buffers.append(ema.buffers)
+        tensors += [ema.x, ema.weight]
     for buffers in filter(Tensor.numel, all_buffers):
         mean = replica.buffer_averages.mean(buffers, partial(comm.mean_of_others, new=new), comm.n)
         buffers.copy_(torch.where((new | one_model).unsqueeze(-1), mean, buffers))
@@ -148,8 +150,8 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
             tensor.copy_(flat.view_as(tensor).clone())
     if isinstance(replica.optimizer, ShapedOptimizer):
         _copy_optimizer_state(replica.optimizer, comm, new, to_all=one_model)
-    if replica.tensors is not None:
-        _copy_changed_tensors(replica.tensors, comm, new)
+    if (changed := replica.extension(WorkerTensors)) is not None:
+        _copy_changed_tensors(changed, comm, new)
 
 
 def _take_weighted_ema(replica: SynchronousReplica, ema: Ema, new: Tensor) -> None:

@@ -16,6 +16,8 @@ import torch
 from torch import nn
 
 from decentral.config.user_code import error_with_frames
+from decentral.core.extensions import Extension
+from decentral.core.replica import Replica
 from decentral.core.segment import Segment
 from decentral.errors import RunError, UserError
 from decentral.inspection.data_edits import DataEdits
@@ -43,7 +45,7 @@ Edit = Callable[[FlatModel], None]
 
 
 @dataclass
-class StepHooks:
+class StepHooks(Extension):
     """The hooks of a replica's workers.
 
     Attributes:
@@ -65,6 +67,18 @@ class StepHooks:
     seed: int
     paused: frozenset[str]
     data_edits: DataEdits
+
+    def before_step(self, segment: Segment, step: int) -> None:
+        self.call(BEFORE_STEP, segment, step)
+
+    def after_step(self, replica: Replica, segment: Segment, step: int) -> None:
+        self.call(AFTER_STEP, segment, step)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"paused": sorted(self.paused)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.paused = frozenset(state.get("paused", self.paused))  # a resume may add hooks
 
     def call(self, name: str, segment: Segment, step: int) -> None:
         """Call the hook `name` for `step`, if the task has it."""

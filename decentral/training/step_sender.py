@@ -7,6 +7,7 @@ message is the case with one part. algorithms/early_sending.py decides which run
 
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 from torch import Tensor
 
@@ -20,10 +21,10 @@ from decentral.network.collectives import MeanExchange
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.peer import PeerComm
 from decentral.network.stream_gossip import StreamGossip
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.gradient_buckets import merge_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.range_step import RangeStep
+from decentral.training.worker_optimizer import WorkerOptimizer
 
 
 class StepSender:
@@ -49,21 +50,19 @@ class StepSender:
         self._bits: MessageBits | None = bits
         self._has_stepped = False
 
-    def step_and_send(
-        self, replica: Replica, optimizer: LocalOptimizer, encoded: ModelAverage | None
-    ) -> PendingAverage:
+    def step_and_send(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage:
         """Take a local step, and send the new x. The average overwrites the gradient.
 
         Args:
             replica: The replica, whose workers have equal weights and average in this step.
-            optimizer: Its local optimizer.
             encoded: The quantized average to take, or None for an exact one.
         """
         average = self._average_of_model(replica, encoded)
         if len(average.parts) == 1:
-            replica.local_step()
+            replica.start_local_step()()
             average.send(average.parts[0])
         else:
+            optimizer = cast(WorkerOptimizer, replica.local_optimizer)
             is_first = not self._has_stepped
             step = RangeStep(optimizer.optimizer, replica.x, self._gradient.value, is_first)
             self._compute_and_send(replica, average, partial(_step_range, optimizer, step))
@@ -160,7 +159,7 @@ class StepSender:
             replica.gradient()
 
 
-def _step_range(optimizer: LocalOptimizer, step: RangeStep, place: slice) -> None:
+def _step_range(optimizer: WorkerOptimizer, step: RangeStep, place: slice) -> None:
     """Take `step` in the range `place`, whose gradient is final."""
     unused = optimizer.skipped_parameters()
     if unused is None:

@@ -350,7 +350,7 @@ class ElasticPeers(Peers):
         """Take a global average if it `is_owed`, and copy the replica into the user's module."""
         if is_owed:
             between = self.algorithm.between
-            self.replica.run(
+            self.replica.run_steps(
                 Segment(self.steps, self.steps, between, global_average=True, record=False)
             )
             self.optimizers.average_remembered(self.replica.mean_)

@@ -139,7 +139,7 @@ def test_consensus_distance_is_taken_after_the_local_step_and_before_the_average
     problem = Quadratic()
     for algorithm, everyone in ((local_sgd(1), True), (gossip_sgd(), False)):
         replica = replica_of(algorithm, Quadratic(), ring())
-        report = replica.run(Segment(0, 1, algorithm.between, everyone, record=True))
+        report = replica.run_steps(Segment(0, 1, algorithm.between, everyone, record=True))
         half = 0.1 * (problem.a * problem.c)  # x - lr a (x - c) at x = 0
         expected = ((half - half.mean(0)) ** 2).sum(-1)
         assert report.deviation is not None
@@ -155,9 +155,9 @@ def test_consensus_distance_needs_no_extra_message_at_a_global_average(monkeypat
 
     monkeypatch.setattr(StackedComm, "start_mean", seen)
     replica = replica_of(gossip_pga(2), Quadratic(), ring())
-    replica.run(Segment(0, 1, Averaging.NEIGHBOURS, True, record=True))
+    replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, True, record=True))
     assert means == [True]  # the average itself, and it alone
-    replica.run(Segment(1, 4, Averaging.NEIGHBOURS, False, record=True))
+    replica.run_steps(Segment(1, 4, Averaging.NEIGHBOURS, False, record=True))
     assert means[1:] == [False]  # one, at the step that is recorded
 
 

@@ -263,7 +263,7 @@ def test_ad_psgd_by_hand():
         AsyncEvent("part", 0, 1, 1.0),
         AsyncEvent("finish", 1, 1, 1.0),
     ]
-    report = replica.run(segment(0, 1, async_events))
+    report = replica.run_steps(segment(0, 1, async_events))
     g = a * (start - c)
     expected = start.mean(0) - LR * g  # the mean of the two as they met, whatever came since
     np.testing.assert_allclose(replica.x, expected, rtol=1e-14)
@@ -286,7 +286,7 @@ def test_a2cid2_by_hand():
         AsyncEvent("finish", 0, 0, 2.0),
         AsyncEvent("finish", 1, 1, 2.25),
     ]
-    replica.run(segment(0, 1, async_events))
+    replica.run_steps(segment(0, 1, async_events))
 
     def flow(x, y, t):
         keep = math.exp(-2 * eta * t)
@@ -329,7 +329,7 @@ def test_gradients_take_the_learning_rate_of_their_step():
     async_events = [
         AsyncEvent(kind, 0, number, 1.0) for number in range(4) for kind in ("start", "finish")
     ]
-    report = replica.run(segment(0, 2, async_events))
+    report = replica.run_steps(segment(0, 2, async_events))
     a = problem.a[0].numpy()
     left = (1 - LR * a) ** 2 * (1 - LR / 2 * a) ** 2
     np.testing.assert_allclose(replica.x[0], 1 - left, rtol=1e-13)
@@ -397,7 +397,7 @@ def test_a2cid2_without_its_momentum_is_ad_psgd():
     rule = rule_of("a2cid2", eta=1e-300, alpha=0.5)
     plain, still = replica_of("ad_psgd", OwnSteps()), replica_of("", OwnSteps(), rule=rule)
     for replica in (plain, still):
-        replica.run(segment(0, 20, async_events))
+        replica.run_steps(segment(0, 20, async_events))
     np.testing.assert_allclose(plain.x, still.x, rtol=1e-13)
 
 
@@ -414,7 +414,7 @@ def test_exchanges_preserve_the_mean_and_reach_consensus(name):
     queue = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1])
     spread = [start.std(0).norm().item()]
     for step in range(0, 60, 20):
-        replica.run(segment(step, step + 20, queue.run(step + 20, together=True)))
+        replica.run_steps(segment(step, step + 20, queue.run(step + 20, together=True)))
         np.testing.assert_allclose(replica.x.mean(0), start.mean(0), rtol=1e-12)
         spread.append(replica.x.std(0).norm().item())
     assert spread[1] < 0.1 * spread[0]
@@ -435,7 +435,7 @@ def test_a2cid2_reaches_consensus_on_a_ring_faster():
         problem.parameters.normal_(generator=torch.Generator().manual_seed(2))
         replica = replica_of(name, problem, rule=accelerated(name, graph))
         exchanges = [m for m in queue_of(graph).run(steps) if m.kind in ("meet", "part")]
-        replica.run(segment(0, steps, exchanges))
+        replica.run_steps(segment(0, steps, exchanges))
         left[name] = replica.x.std(0).norm().item()
     assert left["a2cid2"] < 0.2 * left["ad_psgd"]
 
@@ -461,7 +461,7 @@ def test_running_statistics_are_averaged_or_stay_local(average_buffers):
         Counting(), rule_of("ad_psgd"), comm, make, None, average_buffers=average_buffers
     )
     async_events = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1]).run(30)
-    report = replica.run(segment(0, 30, async_events))
+    report = replica.run_steps(segment(0, 30, async_events))
     rendezvous = sum(m.kind == "meet" for m in async_events)
     assert report.bytes_sent == rendezvous * 2 * (D + 2 * average_buffers) * 8
     if average_buffers:
@@ -481,7 +481,7 @@ def test_asynchronous_methods_converge(name):
     problem.c.copy_(problem.c[:1].expand(N, D))
     replica = replica_of(name, problem)
     queue = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 5, 1])
-    replica.run(segment(0, 400, queue.run(400)))
+    replica.run_steps(segment(0, 400, queue.run(400)))
     np.testing.assert_allclose(replica.x, problem.c, rtol=1e-6)
 
 
@@ -489,7 +489,7 @@ def test_asynchronous_methods_converge(name):
 def test_one_worker_is_sgd(name):
     problem = OwnSteps(n=1)
     replica = replica_of(name, problem)
-    replica.run(segment(0, 10, queue_of(nx.empty_graph(1)).run(10)))
+    replica.run_steps(segment(0, 10, queue_of(nx.empty_graph(1)).run(10)))
     decay = (1 - LR * problem.a[0]) ** 10
     np.testing.assert_allclose(replica.x[0], problem.c[0] * (1 - decay), rtol=1e-12)
 
@@ -501,7 +501,7 @@ def test_a_global_average_ends_a_segment(name):
     async_events = queue.run(4)
     before = replica_of(name, OwnSteps())
     before.run(segment(0, 4, async_events))
-    report = replica.run(segment(0, 4, async_events, global_average=True, record=True))
+    report = replica.run_steps(segment(0, 4, async_events, global_average=True, record=True))
     mean = before.x.mean(0)
     np.testing.assert_allclose(replica.x, mean.expand(N, D), rtol=1e-13)
     for key, value in replica.state.items():
@@ -522,7 +522,7 @@ def test_state_survives_a_checkpoint(name):
     resumed = replica_of(name, OwnSteps(), make)
     resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
     for replica in (whole, resumed):
-        replica.run(segment(5, 9, second))
+        replica.run_steps(segment(5, 9, second))
     np.testing.assert_allclose(resumed.x, whole.x, rtol=1e-13)
     assert resumed.comm.bytes_sent == whole.comm.bytes_sent
 
@@ -576,9 +576,9 @@ def run_on_peer(rank, name):
         matchings=Matchings(GRAPH, 0),
         store=dist.distributed_c10d._get_default_store(),
     )
-    first = replica.run(segment(0, 30))
+    first = replica.run_steps(segment(0, 30))
     means = [replica.comm.mean(v, 0, counted=False) for v in (replica.x, replica.buffers)]
-    second = replica.run(segment(30, STEPS))
+    second = replica.run_steps(segment(30, STEPS))
     done = int(replica._finished)
     return replica.x.numpy(), [m.numpy() for m in means], first, second, done
 
@@ -640,7 +640,7 @@ def run_with_slow_exchanges(rank):
         matchings=Matchings(nx.path_graph(2), 0),
         store=dist.distributed_c10d._get_default_store(),
     )
-    replica.run(segment(0, 30))
+    replica.run_steps(segment(0, 30))
     return seen
 
 

@@ -36,7 +36,7 @@ def with_rates(algorithm, rates):
     for step, lr in enumerate(rates):
         replica.optimizer.param_groups[0]["lr"] = lr
         everyone = algorithm.schedule.next_average(step) == step
-        replica.run(Segment(step, step + 1, algorithm.between, everyone, False))
+        replica.run_steps(Segment(step, step + 1, algorithm.between, everyone, False))
     return replica
 
 
@@ -113,7 +113,7 @@ def test_corrections_whose_mean_is_not_zero_leave_no_bias(name):
     replica.state["correction"] = torch.ones(N, D, dtype=torch.float64)
     for step in range(600):
         everyone = algorithm.schedule.next_average(step) == step
-        replica.run(Segment(step, step + 1, algorithm.between, everyone, False))
+        replica.run_steps(Segment(step, step + 1, algorithm.between, everyone, False))
     np.testing.assert_allclose(replica.x.mean(0), OPTIMUM, rtol=1e-10)
 
 
@@ -127,7 +127,7 @@ def test_steps_with_a_learning_rate_of_zero_keep_the_corrections(name):
 
 def test_the_consensus_distance_is_that_of_the_corrected_models():
     replica = run(EXACT["scaffold"], Quadratic(), 600)
-    report = replica.run(Segment(600, 605, EXACT["scaffold"].between, True, record=True))
+    report = replica.run_steps(Segment(600, 605, EXACT["scaffold"].between, True, record=True))
     assert report.deviation.max() < 1e-20
 
 

@@ -31,7 +31,7 @@ def away_from_zero(n=N):
 
 
 def one_step(replica, algorithm, step=0):
-    replica.run(Segment(step, step + 1, algorithm.between, False, False))
+    replica.run_steps(Segment(step, step + 1, algorithm.between, False, False))
 
 
 # --- zeroth-order SGD ---
@@ -81,7 +81,7 @@ def test_the_recorded_loss_is_the_mean_of_the_queried_losses():
     x, a, c = problem.parameters[0].clone(), problem.a, problem.c
     algorithm = PRESETS["zo_sgd"](directions=1, mu=mu)
     replica = replica_of(algorithm, problem)
-    report = replica.run(Segment(0, 1, algorithm.between, False, True))
+    report = replica.run_steps(Segment(0, 1, algorithm.between, False, True))
     u = normal(hash64(hash64(hash64(8), 0), 0), D, torch.float64)
     # F(x + mu u) and F(x - mu u) are F(x) +- mu u'g + 1/2 mu^2 u'Au.
     expected = 0.5 * (a * (x - c) ** 2).sum(1) + 0.5 * mu**2 * (a * u**2).sum(1)

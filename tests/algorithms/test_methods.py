@@ -79,7 +79,7 @@ def test_the_mean_moves_by_the_mean_gradient(name):
     for step in range(7):
         before = replica.x.mean(0)
         everyone = algorithm.schedule.next_average(step) == step
-        replica.run(Segment(step, step + 1, algorithm.between, everyone, False))
+        replica.run_steps(Segment(step, step + 1, algorithm.between, everyone, False))
         moved = replica.x.mean(0) - before
         np.testing.assert_allclose(moved, -0.1 * problem.value.mean(0), rtol=1e-9, atol=1e-14)
 
@@ -167,7 +167,7 @@ def test_recording_changes_neither_the_model_nor_the_count_of_bytes(name):
     for record in (False, True):
         replica = replica_of(algorithm, Quadratic(), ring())
         for step in range(4):
-            replica.run(Segment(step, step + 1, algorithm.between, step == 2, record))
+            replica.run_steps(Segment(step, step + 1, algorithm.between, step == 2, record))
         replicas.append(replica)
     np.testing.assert_allclose(replicas[0].x, replicas[1].x, rtol=1e-14)
     assert replicas[0].comm.bytes_sent == replicas[1].comm.bytes_sent

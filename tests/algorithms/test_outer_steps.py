@@ -105,7 +105,7 @@ def test_what_a_code_loses_is_sent_later():
         algorithm = streaming(outer=plain, wire=wire)
         replica, models = replica_of(algorithm, Quadratic()), []
         for start in range(0, 1600, 4):
-            replica.run(Segment(start, start + 4, Averaging.NOBODY, False, record=False))
+            replica.run_steps(Segment(start, start + 4, Averaging.NOBODY, False, record=False))
             models.append(replica.state["outer_model"][0].clone())
         return torch.stack(models[100:]).mean(0)
 

@@ -18,14 +18,13 @@ from decentral.core.keys import Keys
 from decentral.core.mixing import Mixing
 from decentral.core.schedules import Every
 from decentral.core.segment import Segment
-from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_groups
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.optim.optimizers import optimizer
 from decentral.training.recovery import Repair
+from decentral.training.worker_optimizer import WorkerOptimizer
 from decentral.utils.counter_random import hash64
 from tests.helpers.harness import D, Quadratic, replica_of
 from tests.helpers.processes import run_on_ranks
@@ -67,20 +66,18 @@ def segments(algorithm):
 
 def trained(algorithm, replica):
     """The final state, and the deviation of the record on the way."""
-    deviations = [replica.run(segment).deviation for segment in segments(algorithm)]
+    deviations = [replica.run_steps(segment).deviation for segment in segments(algorithm)]
     assert deviations[5] is not None
     return replica.x.numpy(), replica.buffers.numpy(), deviations[5], replica.comm.bytes_sent
 
 
 def one_of(rank, algorithm, problem, comm):
     """The replica of one worker."""
-    return SynchronousReplica(
-        algorithm.rule,
-        LocalOptimizer(problem, optimizer("sgd", {"lr": 0.1})),
+    return algorithm.replica(
+        WorkerOptimizer(problem, optimizer("sgd", {"lr": 0.1})),
         comm,
         Keys(hash64(7, torch.tensor(rank)), hash64(8)),
         algorithm.averaging_options(),
-        Periods(group=algorithm.schedule.group_period),
         Repair(),
     )
 
@@ -115,7 +112,7 @@ def held_in_its_gradient(rank):
     store = dist.distributed_c10d._get_default_store()
     replica = one_of(rank, CTA, Held(rank, store), PeerComm(Mixing(path())))
     for step in range(2):
-        replica.run(Segment(step, step + 1, CTA.between, False, record=False))
+        replica.run_steps(Segment(step, step + 1, CTA.between, False, record=False))
         if rank == 1 and step == 1:
             store.set("a step further", "")
     return replica.x[-1].item()
@@ -156,13 +153,13 @@ def deserted(rank):
     comm = PeerComm(Mixing(path()), Transport(), survives_failure=True)
     problem = Moving(of=rank)
     replica = one_of(rank, CTA, problem, comm)
-    replica.run(Segment(0, 1, CTA.between, False, record=False))
+    replica.run_steps(Segment(0, 1, CTA.between, False, record=False))
     if rank == 1:
         store.wait(["told 0", "told 2"], timedelta(seconds=20))
         return None
     comm.transport.timeout = FixedTimeout(0.5)
     alone = replica.x - 0.1 * problem.a * (replica.x - problem.c)
-    replica.run(Segment(1, 2, CTA.between, False, record=False))
+    replica.run_steps(Segment(1, 2, CTA.between, False, record=False))
     store.set(f"told {rank}", "")
     assert comm.failure is not None
     return comm.failure.peer, comm.failure.step, float((replica.x - alone).abs().max())
@@ -198,7 +195,7 @@ def test_buffers_by_hand():
     W, a, c = path().matrix(0).toarray(), problem.a.numpy(), problem.c.numpy()
     x, b = np.zeros((WORKERS, D)), problem.buffers.numpy().copy()
     for step in range(4):
-        replica.run(Segment(step, step + 1, CTA.between, False, record=False))
+        replica.run_steps(Segment(step, step + 1, CTA.between, False, record=False))
         x, b = W @ x - 0.1 * a * (x - c), W @ b + (x[:, :2] - b) / 2
     np.testing.assert_allclose(replica.x, x, rtol=1e-12)
     np.testing.assert_allclose(replica.buffers, b, rtol=1e-12)

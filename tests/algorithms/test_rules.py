@@ -206,7 +206,7 @@ def test_with_a_learning_rate_of_zero_workers_average_and_nothing_else(name, opt
         before = replica.x.numpy().copy()
         replica.optimizer.param_groups[0]["lr"] = lr
         everyone = algorithm.schedule.next_average(step) == step
-        replica.run(Segment(step, step + 1, algorithm.between, everyone, False))
+        replica.run_steps(Segment(step, step + 1, algorithm.between, everyone, False))
         if lr == 0:
             mixing = np.full((N, N), 1 / N) if everyone else W
             np.testing.assert_allclose(replica.x, mixing @ before, rtol=1e-12)
@@ -329,7 +329,7 @@ def test_relay_averages_exactly_after_messages_have_crossed_the_tree():
     replica = replica_of(PRESETS["relay_sgd"](), problem, topologies.build(N, "path"))
     for step in range(4):
         problem.parameters.copy_(start)
-        replica.run(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False))
+        replica.run_steps(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False))
         exact = (replica.x - start.mean(0)).abs().max() < 1e-15
         assert exact == (step == 3)
 
@@ -337,12 +337,12 @@ def test_relay_averages_exactly_after_messages_have_crossed_the_tree():
 def test_relay_restarts_after_a_global_average():
     problem = Quadratic()
     replica = replica_of(PRESETS["relay_sgd"](), problem, topologies.build(N, "path"))
-    replica.run(Segment(0, 3, Averaging.NEIGHBOURS, True, False))
+    replica.run_steps(Segment(0, 3, Averaging.NEIGHBOURS, True, False))
     assert replica.x.std(0).max() < 1e-15
     after = Quadratic()
     after.parameters.copy_(problem.parameters)
     fresh = replica_of(PRESETS["relay_sgd"](), after, topologies.build(N, "path"))
-    replica.run(Segment(3, 7, Averaging.NEIGHBOURS, False, False))
+    replica.run_steps(Segment(3, 7, Averaging.NEIGHBOURS, False, False))
     fresh.run(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
     np.testing.assert_allclose(replica.x, fresh.x, rtol=1e-13)
 

@@ -34,7 +34,9 @@ def test_a_resting_worker_keeps_its_model_and_its_momentum():
     problem, steps = Quadratic(), 12
     replica = replica_of(PRESETS["local_sgd"](period=4), problem, momentum=0.9)
     reports = [
-        replica.run(Segment(start, start + 4, Averaging.NOBODY, True, record=False, pace=PACE))
+        replica.run_steps(
+            Segment(start, start + 4, Averaging.NOBODY, True, record=False, pace=PACE)
+        )
         for start in range(0, steps, 4)
     ]
 

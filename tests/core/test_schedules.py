@@ -92,9 +92,11 @@ def test_the_change_by_mixing_estimates_the_consensus_distance():
 def test_a_watched_segment_reports_the_change_by_mixing_and_the_gradient():
     problem = Quadratic()
     replica = replica_of(PRESETS["gossip_sgd"](), problem, ring())
-    replica.run(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
+    replica.run_steps(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
     x = replica.x.numpy().copy()
-    report = replica.run(Segment(4, 5, Averaging.NEIGHBOURS, False, False, informs_schedule=True))
+    report = replica.run_steps(
+        Segment(4, 5, Averaging.NEIGHBOURS, False, False, informs_schedule=True)
+    )
     half = local_steps(problem, x, 1)
     moved = ((ring().matrix(0) @ half - half) ** 2).sum(1)
     assert report.moved is not None
@@ -102,7 +104,7 @@ def test_a_watched_segment_reports_the_change_by_mixing_and_the_gradient():
     np.testing.assert_allclose(report.moved, moved, rtol=1e-9)
     gradient = problem.a.numpy() * (x - problem.c.numpy())
     np.testing.assert_allclose(report.gradient_square, (gradient**2).sum(1), rtol=1e-12)
-    silent = replica.run(Segment(5, 6, Averaging.NEIGHBOURS, False, False))
+    silent = replica.run_steps(Segment(5, 6, Averaging.NEIGHBOURS, False, False))
     assert silent.moved is None
     assert silent.gradient_square is None
 

@@ -24,8 +24,8 @@ import torch
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.synchronous import SynchronousReplica
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import Experiment
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -63,7 +63,7 @@ def measure(topology: str, churn: str | None, lost: str | None, steps: int) -> d
     config = CONFIG | {"steps": steps, "topology": TOPOLOGIES[topology], "faults": script}
     experiment = prepare(load(config))
     engine = WatchedSimulator(experiment, steps)
-    for _ in Coordinator(experiment, engine).run():
+    for _ in RunCoordinator(experiment, engine).records():
         pass
     kept = lost != "messages"
     return {

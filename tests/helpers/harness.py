@@ -14,11 +14,10 @@ from decentral.core.layout import Layout
 from decentral.core.reduction import Reduction
 from decentral.core.segment import Batches, Segment
 from decentral.core.stacked import StackedComm
-from decentral.core.synchronous import Periods, SynchronousReplica
 from decentral.training.clipping import Clipping
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.optim.optimizers import optimizer
 from decentral.training.recovery import Repair
+from decentral.training.worker_optimizer import WorkerOptimizer
 from decentral.utils.counter_random import hash64
 
 N, D = 5, 3
@@ -53,9 +52,8 @@ def replica_of(algorithm, problem, topology=None, name="sgd", average_buffers=Tr
     n, limit = len(problem.parameters), algorithm.clip_changes
     groups = consecutive_groups(n, algorithm.schedule.groups)
     layout = Layout({"x": torch.ones(2), "y": torch.ones(D - 2)})
-    return SynchronousReplica(
-        algorithm.rule,
-        LocalOptimizer(problem, optimizer(name, {"lr": LR, **options})),
+    return algorithm.replica(
+        WorkerOptimizer(problem, optimizer(name, {"lr": LR, **options})),
         StackedComm(n, algorithm.mixing(topology), torch.float64, groups=groups),
         Keys(hash64(7, torch.arange(n)), hash64(8)),
         algorithm.averaging_options(
@@ -63,7 +61,6 @@ def replica_of(algorithm, problem, topology=None, name="sgd", average_buffers=Tr
             average_buffers=average_buffers,
             clips=Clipping(limit, layout) if limit else None,
         ),
-        Periods(algorithm.gossip_period, algorithm.schedule.group_period),
         Repair(),
     )
 
@@ -76,7 +73,7 @@ def run(algorithm, problem, steps, topology=None, name="sgd", start=0, **options
         average = algorithm.schedule.next_average(step)
         stop = steps if average is None else min(steps, average + 1)
         everyone = average is not None and stop == average + 1
-        replica.run(Segment(step, stop, algorithm.between, everyone, record=False))
+        replica.run_steps(Segment(step, stop, algorithm.between, everyone, record=False))
         if everyone:
             algorithm.schedule.observe(stop - 1, 1.0, replica.lr)
         step = stop

@@ -11,7 +11,7 @@ from decentral.config.reading import load
 from decentral.core.segment import merge_workers
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
 from decentral.engines.cluster.worker import ClusterWorker
-from decentral.engines.engine import Engine
+from decentral.engines.engine import RunEngine
 from decentral.engines.experiment import build
 from decentral.engines.preflight import with_evaluation
 from decentral.network.rendezvous.control_channel import ControlChannel
@@ -92,7 +92,7 @@ class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
     ahead_s, absent, failures, machines = 0.0, {}, (), {}
-    event_queue = Engine.event_queue
+    event_queue = RunEngine.event_queue
 
     def __init__(self, worker, workers):
         self._worker, self.members = worker, tuple(range(workers))
@@ -106,7 +106,7 @@ class OneProcess:
     def evaluate_ema(self, grace_s):
         return self._shared.evaluate(grace_s, ema=True)[0]
 
-    def run(self, segment, ahead=()):
+    def train(self, segment, ahead=()):
         self._shared.forget_mean()
         reports = [None] * len(self.members)
         dist.all_gather_object(reports, self._worker.run([segment])[0][0])

@@ -5,9 +5,9 @@ import signal
 from contextlib import contextmanager
 
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.worker_start import on_worker
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.utils.messages import sent_to
 from decentral.utils.wall_clock import REAL_TIME
@@ -20,8 +20,8 @@ class Running:
         self.lines = lines
         self.engine = RayEngine(build(load(config)), clock)
         self.experiment = self.engine.experiment
-        self.coordinator = Coordinator(self.experiment, self.engine)
-        self._segments = self.coordinator.run()
+        self.coordinator = RunCoordinator(self.experiment, self.engine)
+        self._segments = self.coordinator.records()
         self.records = []
 
     def until(self, step):

@@ -733,9 +733,9 @@ def test_workers_on_ray_report_their_computing_and_waiting_time(cluster, quick):
     config = load(quick | {"engine": "ray"})
     engine = RayEngine(build_experiment(config))
     try:
-        engine.run(segment(0, 1, True))
+        engine.train(segment(0, 1, True))
         started = time.perf_counter()
-        report = engine.run(Segment(1, 9, Averaging.NEIGHBOURS, False, record=True))
+        report = engine.train(Segment(1, 9, Averaging.NEIGHBOURS, False, record=True))
         passed = time.perf_counter() - started
     finally:
         engine.close()

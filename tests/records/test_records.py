@@ -373,7 +373,7 @@ def test_the_reason_of_a_failure_is_in_the_summary(small, tmp_path, monkeypatch)
     def fail(self, *segments):
         raise OSError("the disk is gone")
 
-    monkeypatch.setattr(Simulator, "run", fail)
+    monkeypatch.setattr(Simulator, "train", fail)
     with pytest.raises(OSError, match="the disk is gone"):
         decentral.run(small, out=tmp_path)
     assert summary_of(tmp_path)["error"] == "the disk is gone"

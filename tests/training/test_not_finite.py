@@ -201,7 +201,7 @@ def test_large_changes_are_scaled_to_the_median():
     method = replace(PRESETS["local_sgd"](period=1), clip_changes=2.0)
     replica = replica_of(method, problem)
     replica.x.copy_(torch.tensor([[1.0, 0, 1], [0, 2, 1], [5, 0, 1], [-30, 40, 1]]))
-    replica.run(Segment(0, 1, method.between, True, record=False))
+    replica.run_steps(Segment(0, 1, method.between, True, record=False))
     # The median of an even number is the lower one of both: 2. So 5 and 50 become 2.
     by_hand = torch.tensor([(1 + 0 + 2 - 1.2) / 4, (0 + 2 + 0 + 1.6) / 4, 1], dtype=torch.float64)
     torch.testing.assert_close(replica.x, by_hand.expand(4, 3))

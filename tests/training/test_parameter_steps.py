@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 import decentral
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.layout import Layout
 from decentral.core.segment import Averaging, Segment
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -255,7 +255,9 @@ def run_with_pauses(replica, models, steps):
     for step in range(steps):
         for model in models:
             model.paused = paused_at(step, model.module)
-        replica.run(Segment(step, step + 1, Averaging.NOBODY, (step + 1) % PERIOD == 0, False))
+        replica.run_steps(
+            Segment(step, step + 1, Averaging.NOBODY, (step + 1) % PERIOD == 0, False)
+        )
         assert all(p.requires_grad for model in models for p in model.module.parameters())
 
 
@@ -274,7 +276,7 @@ def on_process(rank, config, port, pauses):
     if pauses:
         run_with_pauses(worker._replica, [worker._model], config.steps)
     else:
-        list(Coordinator(worker._experiment, OneProcess(worker, config.workers)).run())
+        list(RunCoordinator(worker._experiment, OneProcess(worker, config.workers)).records())
     return worker._replica.x.numpy()
 
 

@@ -168,7 +168,7 @@ def test_workers_without_common_steps_train_as_with_a_flat_optimizer(monkeypatch
 
 def trained(steps=4, **changes):
     simulator = Simulator(build(load(CONFIG, changes)))
-    simulator.run(Segment(0, steps, Averaging.NOBODY, False, record=False))
+    simulator.train(Segment(0, steps, Averaging.NOBODY, False, record=False))
     return simulator
 
 

@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import decentral
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.errors import StepError
@@ -101,8 +101,8 @@ def test_a_loop_of_ones_own_is_the_simulated_run(quick):
     for number, config in enumerate(configs):
         name = config["algorithm"]["name"]
         simulator = Simulator(experiment := prepare(load(config)))
-        coordinator = Coordinator(experiment, simulator)
-        list(coordinator.run())
+        coordinator = RunCoordinator(experiment, simulator)
+        list(coordinator.records())
         ends = [seen[rank][number] for rank in range(WORKERS)]
         x = torch.stack([torch.from_numpy(end[0]) for end in ends])
         torch.testing.assert_close(x, simulator.replica.x, rtol=1e-9, atol=1e-11, msg=name)
@@ -185,7 +185,7 @@ def test_other_launchers_give_the_simulated_run(quick, tmp_path, launch, alone):
     ray_train(options) if launch == "ray_train" else torchrun(options)
     for config in configs:
         simulator = Simulator(experiment := prepare(load(config)))
-        list(Coordinator(experiment, simulator).run())
+        list(RunCoordinator(experiment, simulator).records())
         name = config["algorithm"]["name"]
         x = np.stack([np.load(tmp_path / f"{name}-{rank}.npy") for rank in range(WORKERS)])
         np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11, err_msg=name)

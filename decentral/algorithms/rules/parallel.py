@@ -11,6 +11,7 @@ from decentral.network.averaging.encoded import (
     marked_,
     means_with_feedback,
 )
+from decentral.network.averaging.error_feedback import check_gradient
 from decentral.network.codecs.chunks import model_encoding
 from decentral.network.codecs.encoding import Encoding
 from decentral.network.codecs.quantization import MessageBits, has_feedback
@@ -74,4 +75,4 @@ class QuantizedParallel(Parallel):
         if comm.failure is None:
             encoding.write(means, gradient)
             if has_feedback(self.bits):
-                replica.errors.check_gradient(gradient)
+                check_gradient(replica.errors, gradient)

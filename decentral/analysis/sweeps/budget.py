@@ -19,14 +19,13 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.length import length_keys, with_steps
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import Experiment
 from decentral.engines.loop.callbacks import Progress
 from decentral.engines.preflight import prepare
-from decentral.engines.runner import execute
-from decentral.engines.simulator.engine import Simulator
+from decentral.engines.runner import execute, simulator_of
 from decentral.errors import RunError, UserError
 from decentral.records.budget import Budget, BudgetRecord, write_budget
 from decentral.records.progress import Watcher
@@ -188,8 +187,8 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
         min_steps = MAX_PROBE_STEPS  # times never repeat, but the run will draw the same ones
     costs = []
     sent: set[float | None] = {0}
-    with muted(), forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
-        for record in Coordinator(experiment, engine).run():
+    with muted(), forked_generators(config.sim.device), closing(simulator_of(experiment)) as engine:
+        for record in RunCoordinator(experiment, engine).records():
             assert record is not None, "the probe records every step"
             costs.append(record[budget.column])
             sent.add(record["bytes_sent"])

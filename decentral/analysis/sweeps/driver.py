@@ -68,14 +68,14 @@ from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.config.storing import require_secrets
 from decentral.core.coordinator.columns import Record
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.checkpoints.resuming import with_first_defaults
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.loop.advice import announce
 from decentral.engines.preflight import prepare, with_evaluation
-from decentral.engines.simulator.engine import Simulator
+from decentral.engines.runner import simulator_of
 from decentral.errors import RunError, UserError
 from decentral.records import data_files
 from decentral.records.disk_space import DISK_FULL
@@ -460,9 +460,9 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
         # The data of a finished sweep may be gone.
         with suppress(UserError), forked_generators(), muted():
             experiment = prepare(load(point.config, {"sim": None}))
-            with closing(Simulator(experiment)) as engine:
+            with closing(simulator_of(experiment)) as engine:
                 record: Record = {}
-                Coordinator(experiment, engine).evaluator.evaluate(0, record)
+                RunCoordinator(experiment, engine).evaluator.evaluate(0, record)
             known[point.reference] = record.get(column) or record.get(TRAIN_LOSS)
     return known[point.reference]
 

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.comm import Averaging, Comm, Pending
-from decentral.network.averaging.error_feedback import ErrorFeedback
 
 
 @dataclass
@@ -62,7 +62,7 @@ class Models(NamedTuple):
     step: int
     key: Callable[[], Tensor]  # returns random bits for a codec
     start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
-    errors: ErrorFeedback  # of the last quantized global average
+    errors: CodecState  # of the last encoded global average
 
 
 class ModelAverage(ABC):

@@ -8,12 +8,10 @@ and an evaluation has the metrics of the workers' own models one step before tha
 from collections.abc import Mapping
 from typing import Any
 
-import torch
-
 from decentral.core.coordinator.columns import BEFORE_AVERAGE
+from decentral.core.coordinator.plan import RunPlan
 from decentral.core.measurements import consensus_distance, deviation_of
 from decentral.core.segment import Report, Segment
-from decentral.engines.experiment import Experiment
 
 PerWorker = Mapping[str, list[Any]]  # `workers`, and the values of each metric in the same order
 
@@ -30,14 +28,14 @@ class BeforeAverage:
         consensus: The consensus distance before the last measured average, or None.
     """
 
-    def __init__(self, experiment: Experiment):
-        config, algorithm = experiment.config, experiment.algorithm
-        rule, schedule = algorithm.rule, algorithm.schedule
+    def __init__(self, plan: RunPlan):
+        method = plan.method
+        rule, schedule = method.rule, method.schedule
         self.consensus: float | None = None
-        self._experiment = experiment
+        self._weighting_of = plan.weighting_of
         self._schedule = schedule
         # Without global averages, a period ends `_delay` steps after each multiple of `_period`.
-        self._period, self._delay = schedule.group_period or algorithm.gossip_period, 0
+        self._period, self._delay = schedule.group_period or method.gossip_period, 0
         if rule.asynchronous:
             self._period = 1
         elif rule.period:
@@ -45,11 +43,8 @@ class BeforeAverage:
         if schedule.averages:
             is_periodic = schedule.period is not None if schedule.state else schedule.period != 1
         else:
-            is_periodic = self._period > 1 and not algorithm.needs_topology
-        # An evaluation may kill real workers. A run that evaluates only at its end has saved the
-        # model by then, and an earlier evaluation would put the whole run at risk.
-        is_safe = config.engine == "sim" or config.evaluation_interval is not None
-        self._evaluates = is_periodic and is_safe and experiment.task.test is not None
+            is_periodic = self._period > 1 and not method.needs_topology
+        self._evaluates = is_periodic and plan.evaluates_workers
         # By metric and worker. Empty before the first average, None if the last was not measured.
         self._metrics: dict[tuple[str, int], float] | None = {}
         self._evaluated_at: int | None = None
@@ -123,7 +118,7 @@ class BeforeAverage:
 
     def _estimate(self, report: Report, members: tuple[int, ...]) -> float:
         """Return the consensus distance from sketches, with the workers' weights in the average."""
-        weighting = self._experiment.weighting(torch.tensor(members), members)
+        weighting = self._weighting_of(members)
         if weighting is None or len(members) != len(report.loss):
             return consensus_distance(deviation_of(report))
         deviation = deviation_of(report, weighting.weights(report.stop - 1))

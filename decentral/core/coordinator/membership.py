@@ -1,14 +1,13 @@
-"""Remove and add workers during a run, as `config.faults` scripts it or as resources allow."""
+"""Remove and add workers during a run, as a script says or as resources allow."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from decentral.core.coordinator.engine import Engine
+from decentral.core.coordinator.extensions import RunClock
+from decentral.core.coordinator.plan import RunPlan
 from decentral.core.data_order import DataOrder
-from decentral.engines.engine import Engine
-from decentral.engines.experiment import Experiment
-from decentral.errors import StorageError, UserError, WorkerError
-from decentral.tasks.task import shown_path
-from decentral.topology.timing.clock import Clock
+from decentral.errors import UserError, WorkerError
 from decentral.utils.messages import say
 
 
@@ -24,24 +23,24 @@ class Membership:
         order: Who reads which samples.
     """
 
-    def __init__(self, experiment: Experiment, engine: Engine, clock: Clock):
-        self._experiment = experiment
+    def __init__(self, plan: RunPlan, engine: Engine, clock: RunClock):
+        self._plan = plan
         self._engine = engine
         self._clock = clock
         self.defers_stops = False
         self.stop_reason: str | None = None
-        self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
+        self._away: set[int] = set()  # workers that stay absent until the script adds them again
         self._members = engine.members  # the members that the clock was last updated with
-        workers = min(experiment.initial_workers, experiment.config.workers)
+        workers = min(plan.initial_workers or plan.workers, plan.workers)
         self.order = DataOrder((*range(workers),), workers)
         self._update_order(0)  # another job may have taken resources since they were counted
-        if len(self._members) < experiment.config.workers:
+        if len(self._members) < plan.workers:
             self._sync_clock()
 
     @property
     def has_changed(self) -> bool:
         """Whether workers have left or joined, or are absent now."""
-        has_all_workers = len(self._engine.members) == self._experiment.config.workers
+        has_all_workers = len(self._engine.members) == self._plan.workers
         return self.order.has_changed or not has_all_workers
 
     def update(self, step: int, batch: int) -> None:
@@ -64,7 +63,7 @@ class Membership:
         on_all = set.intersection(*names.values())  # masks, or a run that has diverged
         broken = [worker for worker in names if names[worker] != on_all]
         if broken and len(broken) < len(names):
-            name = shown_path(min(names[broken[0]] - on_all))
+            name = min(names[broken[0]] - on_all)
             say(f"{name} is not finite, so worker {_names(broken)} continues from the others")
             self._regroup(self._engine.members, broken)
 
@@ -75,11 +74,11 @@ class Membership:
         if self._engine.members != self._members:  # workers have failed
             self._sync_clock()
         self._apply_scripted_faults(step)
-        config = self._experiment.config
-        if len(self._engine.members) == config.workers:
+        plan = self._plan
+        if len(self._engine.members) == plan.workers:
             return
-        absent = sorted({*range(config.workers)} - {*self._engine.members} - self._away)
-        if absent and (config.on_worker_failure == "replace" or config.min_workers is not None):
+        absent = sorted({*range(plan.workers)} - {*self._engine.members} - self._away)
+        if absent and (plan.on_worker_failure == "replace" or plan.is_elastic):
             new = self._engine.replacements(absent)
             if new and step > 0:  # members that have not begun to train pass on no state
                 self._regroup(sorted([*self._engine.members, *new]), new)
@@ -87,18 +86,18 @@ class Membership:
     def _sync_clock(self) -> None:
         """Update the clock to the engine's current members and their topology."""
         self._members = self._engine.members
-        self._clock.regroup(self._members, self._experiment.topology_of(self._members))
+        self._clock.regroup(self._members, self._plan.topology_of(self._members))
 
     def _apply_scripted_faults(self, step: int) -> None:
-        """Remove and add the workers that `config.faults` schedules for `step`.
+        """Remove and add the workers that the script names for `step`.
 
         Raise WorkerError if a simulated failure ends the run.
         """
-        if not self._experiment.faults.changes_members:
+        if self._plan.scripted is None:
             return
-        policy = self._experiment.config.on_worker_failure
+        policy = self._plan.on_worker_failure
         members = self._engine.members
-        changes = self._experiment.faults.changes(step, members)
+        changes = self._plan.scripted.changes(step, members)
         killed = changes.killed
         stay = set(members) - {*killed, *changes.left}
         if killed:
@@ -121,7 +120,7 @@ class Membership:
     def _regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue the run with the workers in `members`, and update the simulated clock."""
         try:
-            self._experiment.topology_of(members)
+            self._plan.topology_of(members)
         except UserError as error:
             reason = f"there is no topology for the {len(members)} workers that are left: {error}"
             raise WorkerError("; ".join(filter(None, [self.stop_reason, reason]))) from None
@@ -145,8 +144,8 @@ class Membership:
 
         `load` loads the workers' states, given the id under which each was saved.
         """
-        config = self._experiment.config
-        workers = config.workers
+        plan = self._plan
+        workers = plan.workers
         before = len(state["clock"])  # `workers` of the run that has saved the state
         started = len(self._engine.members)
         saved = state["members"][:started]
@@ -166,13 +165,10 @@ class Membership:
         self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
             say(f"{len(members)} of {len(state['members'])} workers continue")
-        elif state["links"]:
-            try:
-                self._clock.restore_links(state["links"])
-            except TypeError, ValueError, OverflowError:
-                raise StorageError("the state of the simulated clock is invalid") from None
+        else:
+            self._clock.restore_links(state)
         # Other policies replace failed workers later, or continue without them.
-        first = 0 if config.on_worker_failure == "stop" else before
+        first = 0 if plan.on_worker_failure == "stop" else before
         absent = sorted({*range(first, workers)} - {*members} - self._away)
         loaded = self._engine.members  # without the workers that have failed meanwhile
         if new := absent[: started - len(members)]:

@@ -1,6 +1,5 @@
-"""Builds the records of a run from the workers' reports. evaluator.py adds the evaluations."""
+"""Builds the records of a run from the workers' reports."""
 
-import math
 from dataclasses import asdict
 from typing import Any
 
@@ -15,49 +14,40 @@ from decentral.core.coordinator.columns import (
     Record,
     bytes_of_absent,
 )
+from decentral.core.coordinator.engine import Engine
+from decentral.core.coordinator.extensions import Monitor, RunClock
 from decentral.core.coordinator.planner import MeanLoss, Planner
 from decentral.core.coordinator.training_time import TrainingTime
 from decentral.core.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.core.segment import Report, Segment
-from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.coordinator.monitors import Monitors
-from decentral.engines.engine import Engine
-from decentral.engines.experiment import Experiment
-from decentral.topology.timing.clock import Clock
 
 UNKNOWN_ROUNDS = -1
 
 
 class Recorder:
-    """Accumulates the loss, traffic and rounds of segments, and turns them into records.
-
-    `clock` is the simulated clock. `queue` is None for a synchronous run.
-    """
+    """Accumulates the loss, traffic and rounds of segments, and turns them into records."""
 
     def __init__(
         self,
-        experiment: Experiment,
         engine: Engine,
         planner: Planner,
         before_average: BeforeAverage,
         time: TrainingTime,
-        clock: Clock,
-        queue: EventHeap | None,
+        clock: RunClock,
+        monitor: Monitor,
     ):
-        self._config = experiment.config
         self._engine = engine
         self._planner = planner
         self._before_average = before_average
         self._time = time
         self._clock = clock
-        self._queue = queue
-        self._monitors = Monitors(experiment)
+        self._monitor = monitor
         self._loss = MeanLoss()  # since the last record
         self._loss_parts: dict[str, list[float]] = {}  # their weighted sums and weights, likewise
         # The number of steps with communication so far, and the last such step. The number is
         # unknown for asynchronous methods, which have no rounds, and for checkpoints of version
         # 0.3.
-        self._rounds = 0 if queue is None else UNKNOWN_ROUNDS
+        self._rounds = 0 if clock.has_rounds else UNKNOWN_ROUNDS
         self._last_exchange = -1
         self._sent = 0  # bytes sent by all workers so far
         self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
@@ -71,7 +61,7 @@ class Recorder:
             counted = finite if finite[:, 1].any() else sums  # as in `mean_of_finite`
             self._loss_parts[name] = (counted.sum(axis=0) + self._loss_parts.get(name, 0)).tolist()
         self._sent = self._sent_by_absent + report.bytes_sent
-        self._monitors.observe(segment, report, members)
+        self._monitor.observe(segment, report, members)
         if self._rounds == UNKNOWN_ROUNDS or len(members) == 1:
             return
         for event in report.events:
@@ -120,18 +110,12 @@ class Recorder:
             record[ROUNDS] = self._rounds
         if passes is not None:
             record[PASSES] = passes
-        record |= self._monitors.columns(report, record)
+        record |= self._monitor.columns(report, record)
         for name, (total, weight) in sorted(self._loss_parts.items()):
             if weight:
                 record[LOSS_PART + name] = total / weight
         self._loss_parts = {}
-        if self._queue is not None:
-            record |= self._queue.metrics()
-        if self._config.norm_test is not None:
-            record["batch_size"] = self._planner.batches_per_step * self._config.task.batch_size
-        diagnostics = self._planner.diagnostics_at(report.stop)
-        if diagnostics is not None and diagnostics.curvature:
-            record["two_over_lr"] = 2 / report.lr if report.lr else math.inf
+        record |= self._clock.columns()
         if report.drift is not None:
             distances = np.sqrt(report.drift)
             record["drift_mean"] = float(distances.mean())
@@ -146,7 +130,7 @@ class Recorder:
             "loss_parts": [[name, *sums] for name, sums in self._loss_parts.items()],
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
-            "monitors": self._monitors.state(),
+            "monitors": self._monitor.state(),
         }
 
     def restore(self, state: dict[str, Any]) -> None:
@@ -159,4 +143,4 @@ class Recorder:
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], sent_by_members)
         self._sent = self._sent_by_absent + sent_by_members
         now_s = {"time_s": state["seconds"], "sim_time_s": self._clock.time_s}
-        self._monitors.restore(state["monitors"], now_s)
+        self._monitor.restore(state["monitors"], now_s)

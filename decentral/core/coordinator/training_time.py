@@ -4,10 +4,10 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from decentral.core.coordinator.engine import Engine
 from decentral.core.coordinator.failures import Failure
 from decentral.core.coordinator.time_split import Phase, TimeSplit
 from decentral.core.segment import Report
-from decentral.engines.engine import Engine
 
 
 class TrainingTime:
@@ -18,10 +18,6 @@ class TrainingTime:
         self._engine = engine
         self._started = times.now()  # shifted by each evaluation, to exclude it
         self._seconds_before = 0.0  # before the run was resumed
-
-    def start(self) -> None:
-        """Start measuring the training time."""
-        self._started = self._times.now()
 
     def seconds(self, until: float | None = None) -> float:
         """Return the training time until the moment `until`, which defaults to now."""

@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from decentral.config.schema import CheckpointConfig
 from decentral.config.storing import to_json
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints import run_archive
 from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders, Contents
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints, folder_of
 from decentral.engines.checkpoints.state_files import state_bytes
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.errors import RunError, StorageError, UserError, first_line, is_device_fault
 from decentral.records.retention import check_room
 from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, Written, background
@@ -85,11 +85,11 @@ class CheckpointWriter:
         """Claim the storage. See `CheckpointFolders.open`."""
         self._folders.open(resumes, auto_resume, is_needed)
 
-    def check_storage(self, engine: Engine) -> None:
+    def check_storage(self, engine: RunEngine) -> None:
         """Find out which workers see the storage. See `Engine.check_storage`."""
         engine.check_storage(self._storage)
 
-    def resume(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
+    def resume(self, coordinator: RunCoordinator, engine: RunEngine, step: int) -> None:
         """Continue from the newest intact checkpoint up to `step`. See `Checkpoints.restore`."""
         self._checkpoints.restore(coordinator, engine, step)
         self._complete_step = coordinator.step
@@ -128,7 +128,7 @@ class CheckpointWriter:
 
     # Before a checkpoint. Each wait ends early if `wants_stop` returns True.
 
-    def wait_for_upload(self, engine: Engine, wants_stop: Callable[[], bool]) -> None:
+    def wait_for_upload(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> None:
         """Wait for the previous checkpoint, even during an outage."""
         self.poll(engine)
         if self.is_writing and not wants_stop():
@@ -138,7 +138,7 @@ class CheckpointWriter:
             self.finish(engine)
 
     def prepare(
-        self, engine: Engine, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool
+        self, engine: RunEngine, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool
     ) -> str | None:
         """Finish the previous upload and check the storage, without waiting for an outage to end.
 
@@ -178,7 +178,7 @@ class CheckpointWriter:
             self.skipped_steps.add(step)
             warn(f"postponing the checkpoint of step {step}: {obstacle}")
 
-    def _wait_while_healthy(self, engine: Engine, wants_stop: Callable[[], bool]) -> None:
+    def _wait_while_healthy(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> None:
         """Wait for the previous checkpoint as long as the storage accepts small test files."""
         deadline = time.monotonic() + MAX_WAIT_S
         self.finish_soon(engine)
@@ -188,7 +188,7 @@ class CheckpointWriter:
             _announce_wait()
             self.finish_soon(engine)
 
-    def _passes_probe(self, engine: Engine, wants_stop: Callable[[], bool]) -> bool:
+    def _passes_probe(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> bool:
         """Write a test file, and return whether that has succeeded within OUTAGE_S."""
         probe = background(self._probe)
         self._poll_until(engine, lambda: probe.done() or wants_stop(), OUTAGE_S)
@@ -208,7 +208,7 @@ class CheckpointWriter:
         except UserError as error:
             raise StorageError(error.message) from None
 
-    def _check_room(self, engine: Engine) -> None:
+    def _check_room(self, engine: RunEngine) -> None:
         if self._storage.free_bytes() is None:
             return
         experiment = engine.experiment
@@ -223,8 +223,8 @@ class CheckpointWriter:
 
     def begin(
         self,
-        coordinator: Coordinator,
-        engine: Engine,
+        coordinator: RunCoordinator,
+        engine: RunEngine,
         is_prepared: bool = False,
         is_automatic: bool = False,
         save_task: Callable[[], None] = lambda: None,
@@ -263,7 +263,7 @@ class CheckpointWriter:
             commit = background(lambda: self._folders.commit(contents, files.result()))
         self._uploads.append(_Upload(contents, commit))
 
-    def _contents(self, coordinator: Coordinator, is_automatic: bool) -> Contents:
+    def _contents(self, coordinator: RunCoordinator, is_automatic: bool) -> Contents:
         """Copy the driver's part of the checkpoint of the current step."""
         state = {
             "format": FORMAT,
@@ -274,7 +274,7 @@ class CheckpointWriter:
         run_files = self._directory and run_archive.RunFiles(self._directory)
         return Contents(coordinator.step, state, run_files, is_automatic)
 
-    def poll(self, engine: Engine) -> None:
+    def poll(self, engine: RunEngine) -> None:
         """Note the results of the uploads that have ended, without waiting."""
         if not self._uploads:
             return
@@ -295,17 +295,17 @@ class CheckpointWriter:
                         raise
                     self._note_failure(upload, error)
 
-    def finish_soon(self, engine: Engine) -> None:
+    def finish_soon(self, engine: RunEngine) -> None:
         """Complete the uploads if that takes at most BRIEF_WAIT_S."""
         self._poll_until(engine, lambda: not self.is_writing, BRIEF_WAIT_S)
 
-    def finish(self, engine: Engine) -> None:
+    def finish(self, engine: RunEngine) -> None:
         """Wait until all uploads have ended."""
         if self.is_writing:
             self._poll_until(engine, lambda: not self.is_writing, math.inf)
             self._wait_for_cleanup()
 
-    def _poll_until(self, engine: Engine, is_done: Callable[[], bool], timeout_s: float) -> None:
+    def _poll_until(self, engine: RunEngine, is_done: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         while not is_done() and time.monotonic() < deadline:
             time.sleep(POLL_S)

@@ -29,9 +29,9 @@ from typing import Any, NamedTuple
 from decentral.compat import simulated_sites
 from decentral.compat.checkpoints import Origin, convert
 from decentral.config.schema import CheckpointConfig
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.data_order import UNCHANGED, DataOrder
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.errors import StorageError, UserError
 from decentral.records.storage import KEY, LONG_PAUSES_S, Damaged, Storage, Written
 from decentral.utils.messages import warn
@@ -103,7 +103,7 @@ class Checkpoints:
         with self.before_training():
             return any(map(self.is_permanent, self.folders()))
 
-    def restore(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
+    def restore(self, coordinator: RunCoordinator, engine: RunEngine, step: int) -> None:
         """Load the newest intact checkpoint up to `step`, and warn of damaged ones.
 
         Raises:
@@ -281,13 +281,13 @@ def _parse(checksums: bytes) -> dict[str, Written]:
     return files
 
 
-def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
+def _is_valid_state(state: dict[str, Any], coordinator: RunCoordinator) -> bool:
     """Return whether a checkpoint's `state` is well-formed for `coordinator.restore`.
 
     The state may come from a run with a different number of workers.
     """
     template = coordinator.state()
-    queue = coordinator.queue
+    queue = coordinator.clock.queue
     per_worker = {
         "members": [],
         "away": [],

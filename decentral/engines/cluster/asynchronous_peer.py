@@ -46,7 +46,7 @@ class PeerReplica(AsynchronousReplica):
         self._is_stopped = False  # whether the main thread has finished or failed
         self._failure: Exception | None = None
 
-    def run(
+    def run_steps(
         self, segment: Segment, stops_before: Callable[[int], bool] = lambda step: False
     ) -> Report:
         """Run the steps of `segment`, while a second thread exchanges models with peers.

@@ -50,7 +50,7 @@ from decentral.engines.cluster.worker_start import (
     join_rendezvous,
     on_worker,
 )
-from decentral.engines.engine import STOP_DELAY_S, Engine
+from decentral.engines.engine import STOP_DELAY_S, RunEngine
 from decentral.engines.experiment import Experiment
 from decentral.errors import StepError, WorkerError
 from decentral.records.storage import Storage, Written
@@ -62,7 +62,7 @@ Orders = dict[int, DataOrder]  # by the first step to which each applies
 Answers = dict[int, list[tuple[list[Report], StepError | None]]]
 
 
-class RayEngine(Engine):
+class RayEngine(RunEngine):
     """Runs an experiment with one or more Ray actors per worker.
 
     Args:
@@ -78,13 +78,13 @@ class RayEngine(Engine):
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
+        self._reports: deque[Report] = deque()  # received, but not yet returned by `train`
         self._error: WorkerError | None = None  # raised after those reports have been returned
         self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
         self._sent: dict[int, int] = {}  # bytes, by worker
         self._sent_before = 0  # bytes sent by workers that have since been replaced
         self._step = 0  # steps that the workers have finished
-        self._reported = 0  # steps whose reports `run` has returned
+        self._reported = 0  # steps whose reports `train` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last call
         self._wants_stop: Callable[[], bool] = lambda: False
         self._wants_pause: Callable[[], bool] = lambda: False
@@ -143,7 +143,7 @@ class RayEngine(Engine):
     def absent(self) -> dict[str, int]:
         """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join).
 
-        The counts refer to the last step that `run` has reported. Workers may have run ahead of
+        The counts refer to the last step that `train` has reported. Workers may have run ahead of
         that step, and failures in those later steps are not counted yet.
         """
         absent = self._worker_group.absent
@@ -207,7 +207,7 @@ class RayEngine(Engine):
         mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
         return np.array([seconds.get(i, mean) for i in range(self.experiment.config.workers)])
 
-    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+    def train(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         """Run the step range `segment` on all workers, and return their merged report.
 
         The later step ranges in `ahead` run in the same remote call. Their reports are queued, and
@@ -229,7 +229,7 @@ class RayEngine(Engine):
         """Run the step ranges in `segments` in one remote call, and queue a report for each range.
 
         A range gets no report unless all surviving workers finished it. An error in a worker's code
-        is stored for `run` to raise.
+        is stored for `train` to raise.
         """
         began = time.perf_counter()
         self._evaluation.forget_mean()

@@ -474,7 +474,7 @@ class ClusterWorker:
             return self._stops_before(step)
 
         try:
-            report = self._replica.run(segment.of_workers([self._number]), before_step)
+            report = self._replica.run_steps(segment.of_workers([self._number]), before_step)
             self._observe_values()
             self._check_stream(segment.start, report.stop)
         except StepError:
@@ -618,7 +618,7 @@ class ClusterWorker:
         if not (is_owed or records):
             return
         between = self._experiment.algorithm.between
-        report = self._synchronous_replica.run(
+        report = self._synchronous_replica.run_steps(
             Segment(self.steps, self.steps, between, is_owed, records)
         )
         if ended is not None and records:

@@ -1,6 +1,5 @@
-"""The coordinator, which decides about global averages, members and records for both engines.
+"""What the coordinator of the core needs for a run. run_coordinator.py puts it together.
 
-coordinator.py advances a run by the segments that planner.py chooses. membership.py removes and
-adds workers, and progress.py counts steps, samples and epochs. recorder.py builds the records, and
-evaluator.py adds the evaluations.
+progress.py counts samples and epochs, and simulated_time.py advances the clock. monitors.py and
+evaluator.py add their columns to the records.
 """

@@ -13,7 +13,7 @@ from decentral.core.coordinator.before_average import BeforeAverage
 from decentral.core.coordinator.columns import Record
 from decentral.core.coordinator.training_time import TrainingTime
 from decentral.engines.coordinator.progress import RunProgress
-from decentral.engines.engine import Engine
+from decentral.engines.engine import RunEngine
 from decentral.engines.evaluation import own_models
 from decentral.engines.evaluation.criterion import KEY, criterion_of
 from decentral.engines.evaluation.directions import directions_of
@@ -41,7 +41,7 @@ class Evaluator:
     def __init__(
         self,
         experiment: Experiment,
-        engine: Engine,
+        engine: RunEngine,
         progress: RunProgress,
         before_average: BeforeAverage,
         time: TrainingTime,

@@ -1,11 +1,13 @@
 """The columns of a record that show how training goes: gradient norm, throughput and memory."""
 
+import math
 from dataclasses import astuple, dataclass
 
 import numpy as np
 import torch
 
 from decentral.core.coordinator.columns import Record
+from decentral.core.coordinator.extensions import Monitor
 from decentral.core.measurements import mean_of_finite
 from decentral.core.pace import trains
 from decentral.core.segment import Report, Segment
@@ -25,7 +27,7 @@ class _Totals:
     target_loss: float = 0.0
 
 
-class Monitors:
+class Monitors(Monitor):
     """Counts samples and targets between records.
 
     A simulated run divides them by simulated time, and gives these columns the prefix `sim_`. Its
@@ -36,14 +38,15 @@ class Monitors:
         self._experiment = experiment
         self._prefix = "sim_" if experiment.config.engine == "sim" else ""
         self._totals = _Totals()
+        self._batches = 0  # of each worker, in the last step
         if self._prefix and experiment.config.sim.device == "cuda":
             torch.cuda.reset_peak_memory_stats()  # this process may have simulated other runs
 
     def observe(self, segment: Segment, report: Report, members: tuple[int, ...]) -> None:
-        """Add the steps of `segment` that `report` covers, which the workers `members` took."""
         config, totals = self._experiment.config, self._totals
         steps = range(segment.start, report.stop)
         batches = config.gradient.accumulate if segment.batches is None else segment.batches.count
+        self._batches = batches
         sizes = np.full(len(members), config.task.batch_size)
         if config.task.sampling == "full":
             sizes = np.array([*map(len, self._experiment.data.shards_of(members).values())])
@@ -61,10 +64,10 @@ class Monitors:
             totals.target_loss += float(report.target_loss[counted].sum())
 
     def columns(self, report: Report, record: Record) -> Record:
-        """Return the columns to add to `record` or to replace in it, and begin a new interval."""
         now_s = float(record[f"{self._prefix}time_s"] or 0.0)
         totals, self._totals = self._totals, _Totals(now_s)
-        counts_targets = self._experiment.config.gradient.mean_over == "targets"
+        config = self._experiment.config
+        counts_targets = config.gradient.mean_over == "targets"
         columns: Record = {}
         if counts_targets:
             columns["loss"] = totals.target_loss / (totals.targets or 1.0)
@@ -76,14 +79,17 @@ class Monitors:
                 columns[self._prefix + TOKENS] = totals.targets / seconds
         if report.gpu_bytes:
             columns[self._prefix + GPU_PEAK] = report.gpu_bytes / 1e9
+        if config.norm_test is not None:
+            columns["batch_size"] = self._batches * config.task.batch_size
+        diagnostics = config.diagnostics
+        if diagnostics and diagnostics.curvature and report.stop % diagnostics.every == 0:
+            columns["two_over_lr"] = 2 / report.lr if report.lr else math.inf
         return columns
 
     def state(self) -> list[float]:
-        """Return a JSON-serializable state for `restore`."""
         return [float(value) for value in astuple(self._totals)]
 
     def restore(self, state: list[float], now_s: dict[str, float]) -> None:
-        """Continue from `state`. `now_s` has the current `time_s` and `sim_time_s`."""
         self._totals = _Totals(*state)
         if self._totals.began_s == UNKNOWN_S:  # a checkpoint of a release without these columns
             self._totals.began_s = now_s[f"{self._prefix}time_s"]

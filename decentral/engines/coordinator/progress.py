@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 from decentral.config.epochs import schedules_epochs, steps_for_samples
 from decentral.config.schema import Config
 from decentral.config.types import OneEpoch
+from decentral.core.coordinator.extensions import StepCount
+from decentral.core.coordinator.planner import next_multiple
 from decentral.core.data_order import DataOrder
 from decentral.core.segment import Plan
 from decentral.utils.messages import warn_once
@@ -42,7 +44,7 @@ class Epoch(NamedTuple):
         return cls(data_size, steps, 0)
 
 
-class RunProgress:
+class RunProgress(StepCount):
     """The progress of a run. Each `step` argument is a number of finished steps.
 
     Future steps assume that the present workers stay. A failure can only postpone them. `data_size`
@@ -51,6 +53,7 @@ class RunProgress:
     """
 
     def __init__(self, config: Config, data_size: int, order: Callable[[], DataOrder]):
+        super().__init__(config.steps)
         self._config = config
         self._data_size = data_size
         self._order = order
@@ -69,36 +72,21 @@ class RunProgress:
 
     @property
     def plan(self) -> Plan | None:
-        """The plan that the schedule and the end follow, or None if they count steps."""
         return self._plan if self._config.epochs is not None and self._epoch.samples else None
 
     def position(self, step: int) -> int:
-        """Return how many of `config.steps` are finished at the current or a later `step`."""
         return step if self._config.epochs is None else self._planned_steps(step)
 
     def step_at(self, position: int) -> int:
-        """Return the first step that reaches `position`."""
         return position if self._config.epochs is None else self._step_reaching(position)
 
-    @property
-    def last_step(self) -> int:
-        """The step at which the run ends."""
-        return self.step_at(self._config.steps)
-
-    def is_finished(self, step: int) -> bool:
-        """Return whether the run has reached its `steps` or `epochs`."""
-        return self.position(step) >= self._config.steps
-
     def next_evaluation(self, step: int) -> int:
-        """Return the first step after `step` with an evaluation, at the latest the last step."""
         return self._next(step, self._config.evaluation_interval, self._evaluates_by_samples)
 
     def next_checkpoint(self, step: int) -> int:
-        """Return the first step after `step` with a periodic checkpoint, or else the last step."""
         return self._next(step, self._config.checkpoint.every_steps, self._saves_by_samples)
 
     def has_periodic_evaluation(self, step: int) -> bool:
-        """Return whether the current or an earlier `step` ends an interval between evaluations."""
         if self._evaluates_by_samples and self._is_after_change(step):
             return step in self._evaluations
         every = self._config.evaluation_interval
@@ -123,7 +111,6 @@ class RunProgress:
         return self._order().drawn_before(batches) * config.task.batch_size / self._data_size
 
     def advance(self, step: int, workers: int) -> None:
-        """Note that a segment has ended at `step`, with this number of `workers`."""
         config = self._config
         before = self._position
         self._position = self._planned_steps(step)
@@ -141,7 +128,6 @@ class RunProgress:
             self._warn_of_fixed_steps()
 
     def state(self) -> dict[str, Any]:
-        """Return a JSON-serializable state for `restore`."""
         return {
             "epoch": self._epoch._asdict(),
             "evaluations": sorted(self._evaluations),
@@ -244,8 +230,3 @@ def in_batches_of(config: Config, state: dict[str, Any]) -> dict[str, Any]:
         return state
     order = DataOrder.from_state(state["order"]).with_accumulation(old, new).state()
     return state | {"drawn": step * new, "order": order}
-
-
-def next_multiple(step: int, every: int) -> int:
-    """Return the first multiple of `every` after `step`."""
-    return step - step % every + every

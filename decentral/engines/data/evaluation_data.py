@@ -9,8 +9,7 @@ from torch import Tensor
 
 from decentral.engines.data.training_data import TrainingData
 from decentral.tasks import Data, Stream, length
-from decentral.tasks.data import collator_of, with_collator
-from decentral.tasks.images import Augmented
+from decentral.tasks.data import BatchedDataset, collator_of, with_collator
 from decentral.tasks.loaders import InBatches
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
 from decentral.tasks.sampling.sampler_order import Epoch
@@ -38,7 +37,7 @@ class EvaluationData:
             sets[prefix] = data, torch.arange(length(data))
         if self._validation is not None:
             train = self._task.evaluated_train
-            data = train.originals if isinstance(train, Augmented) else train
+            data = train.without_augmentation() if isinstance(train, BatchedDataset) else train
             sets["validation"] = data, self._validation
         return sets
 

@@ -18,6 +18,7 @@ from decentral.network.averaging.models import mean_model
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch, length
 from decentral.training.asynchronous import AsynchronousReplica
+from decentral.training.ema import Ema
 from decentral.training.model.changed_tensors import changed_attributes, load_attributes
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
@@ -72,7 +73,7 @@ def weighted_mean(
 def mean_ema(replica: SynchronousReplica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
     """Return the mean of the workers' moving averages, like `mean_of_workers` for their models."""
     assert isinstance(replica, SynchronousReplica), "other methods refuse `ema`"
-    ema, comm = replica.ema, replica.comm
+    ema, comm = replica.extension(Ema), replica.comm
     assert ema is not None, "the config has `ema`"
 
     def mean(v: Tensor) -> Tensor:

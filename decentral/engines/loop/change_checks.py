@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checks.lost_changes import LostChanges
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.tasks import Stream
 
 
@@ -15,7 +15,7 @@ class ChangeChecks:
     Checks raise RunError if the user's model or loss has changed.
     """
 
-    def __init__(self, coordinator: Coordinator, engine: Engine, has_callbacks: bool):
+    def __init__(self, coordinator: RunCoordinator, engine: RunEngine, has_callbacks: bool):
         experiment = engine.experiment
         config = experiment.config
         has_stream = config.engine == "sim" and isinstance(experiment.task.train, Stream)

@@ -10,7 +10,6 @@ from typing import Any
 from torch import nn
 
 from decentral.core.coordinator.columns import Record
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
@@ -21,7 +20,8 @@ from decentral.engines.checkpoints.model_files import (
     set_other_attributes_aside,
     states_by_file,
 )
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
@@ -77,7 +77,7 @@ class Output:
         if self.checkpoints is not None:
             self.checkpoints.close()
 
-    def load_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+    def load_checkpoint(self, coordinator: RunCoordinator, engine: RunEngine) -> None:
         """Find out which workers see the checkpoints, and load one if the run is resumed."""
         if self.checkpoints is not None:
             self.checkpoints.check_storage(engine)
@@ -99,7 +99,7 @@ class Output:
         except OSError as error:
             raise RunError(f"cannot rewrite the records in {path}: {error.strerror}") from None
 
-    def start(self, experiment: Experiment, coordinator: Coordinator) -> None:
+    def start(self, experiment: Experiment, coordinator: RunCoordinator) -> None:
         """Prepare the output before the first step."""
         config = experiment.config
         directory = self.writer.directory
@@ -129,7 +129,7 @@ class Output:
         self.writer.add(record, worker_metrics)
 
     def save_checkpoint(
-        self, coordinator: Coordinator, engine: Engine, is_prepared: bool, is_automatic: bool
+        self, coordinator: RunCoordinator, engine: RunEngine, is_prepared: bool, is_automatic: bool
     ) -> None:
         """Start writing a checkpoint of the current step. See `CheckpointWriter.begin`."""
         if self.checkpoints is None or self.writer.directory is None:

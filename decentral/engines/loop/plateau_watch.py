@@ -84,8 +84,8 @@ def check_plateau_metric(experiment: Experiment) -> None:
     is_open = config.record.metric_for_best_model is None
     if is_open and experiment.task.evaluate and not experiment.evaluation_data.held_out:
         raise UserError(
-            "lr_schedule=plateau needs the name of the number of `evaluate` that it follows; set"
-            " it, with lr_schedule.mode=min or max. To follow the training loss instead, set"
+            "lr_schedule=plateau must know which result of `evaluate` to follow; name it here,"
+            " and set lr_schedule.mode=min or max. To follow the training loss instead, set"
             " lr_schedule.monitor=loss",
             KEY,
         )

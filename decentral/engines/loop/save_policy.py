@@ -5,9 +5,9 @@ saver.py asks this policy whenever the workers pause, and checkpoint_writer.py w
 
 from enum import Enum, auto
 
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.loop.lifecycle import State
 from decentral.records.checkpoint_timer import CheckpointTimer
 
@@ -39,7 +39,11 @@ class SavePolicy:
     """
 
     def __init__(
-        self, coordinator: Coordinator, engine: Engine, writer: CheckpointWriter, is_resumable: bool
+        self,
+        coordinator: RunCoordinator,
+        engine: RunEngine,
+        writer: CheckpointWriter,
+        is_resumable: bool,
     ):
         self.timer = CheckpointTimer(coordinator.config.checkpoint)
         self._coordinator = coordinator

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.loop.lifecycle import State
 from decentral.engines.loop.output import Output
 from decentral.engines.loop.save_policy import Reason, SavePolicy
@@ -19,8 +19,8 @@ class Saver:
 
     def __init__(
         self,
-        coordinator: Coordinator,
-        engine: Engine,
+        coordinator: RunCoordinator,
+        engine: RunEngine,
         output: Output,
         wants_stop: Callable[[], bool],
     ):

@@ -11,10 +11,10 @@ from contextlib import suppress
 from torch import nn
 
 from decentral.core.coordinator.columns import Record
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.coordinator.time_split import UploadDelay
 from decentral.engines.checkpoints.lease import TakenOver
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.loop.callbacks import Callback, Callbacks
 from decentral.engines.loop.change_checks import ChangeChecks
 from decentral.engines.loop.lifecycle import Lifecycle, State
@@ -43,8 +43,8 @@ class TrainingLoop:
 
     def __init__(
         self,
-        coordinator: Coordinator,
-        engine: Engine,
+        coordinator: RunCoordinator,
+        engine: RunEngine,
         output: Output,
         watcher: Watcher,
         callbacks: Sequence[Callback],
@@ -115,7 +115,7 @@ class TrainingLoop:
 
     def _run_segments(self) -> None:
         try:
-            for record in self._coordinator.run(self._before_evaluation):
+            for record in self._coordinator.records(self._before_evaluation):
                 self._after_segment(record)
                 if self._lifecycle.state is not State.TRAINING:
                     return
@@ -331,7 +331,7 @@ class TrainingLoop:
                 self._model = self._coordinator.average_model()
                 if functions_of(self._engine.experiment.task.model):
                     update_variables_of(self._model, self._engine.changed_attributes())
-                timeline = self._coordinator.timeline
+                timeline = self._coordinator.clock.timeline
                 self._output.save(self._engine.experiment, self._model, self.ema_model, timeline)
         return self._model
 

@@ -17,7 +17,7 @@ from decentral.algorithms.validation import (
 )
 from decentral.config.reading import load
 from decentral.core.segment import Report
-from decentral.engines.engine import Engine
+from decentral.engines.engine import RunEngine
 from decentral.engines.experiment import Experiment
 from decentral.engines.loop.waiting_causes import MAX_WAITING_SHARE, Cause, Waits
 from decentral.network.codecs.quantization import BFLOAT16_BITS
@@ -33,7 +33,7 @@ MORE_BATCHES = 4  # the sum of four independent batches varies half as much, rel
 BITS, FEWER_BITS = 4, 2
 
 
-def advisers(engine: Engine) -> list[Callable[[int, Report], None]]:
+def advisers(engine: RunEngine) -> list[Callable[[int, Report], None]]:
     """Return the observers for the `Coordinator` of `engine` that give the advice."""
     return [WaitingAdvice(engine).observe, LoadingAdvice(engine.experiment).observe]
 
@@ -41,7 +41,7 @@ def advisers(engine: Engine) -> list[Callable[[int, Report], None]]:
 class WaitingAdvice:
     """Adds up the time that workers wait, from the end of the warm-up on."""
 
-    def __init__(self, engine: Engine):
+    def __init__(self, engine: RunEngine):
         self._engine = engine
         self._experiment = engine.experiment
         # An asynchronous worker computes while it waits.

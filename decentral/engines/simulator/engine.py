@@ -30,8 +30,7 @@ from decentral.engines.checkpoints.state_files import (
     start_writing,
     state_bytes,
 )
-from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.engine import STOP_DELAY_S, Engine
+from decentral.engines.engine import STOP_DELAY_S, RunEngine
 from decentral.engines.evaluation.averaged_model import (
     averaged_buffers,
     averaged_metrics,
@@ -51,7 +50,6 @@ from decentral.engines.timing import step_seconds
 from decentral.errors import EvaluationInterrupted
 from decentral.records.storage import Storage, Written
 from decentral.tasks import Reader, Sampler
-from decentral.topology.timing.clock import Clock
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
@@ -67,8 +65,10 @@ FILE = "workers.pt"  # holds the state of all workers in a checkpoint
 SHARED = "shared_changes"  # its entry for what `before_step` has changed in the shared module
 
 
-class Simulator(Engine):
+class Simulator(RunEngine):
     """An engine that holds all workers in one replica, [n, D], and mixes by a matrix product."""
+
+    _asynchronous_replicas: Callable[..., StackedReplicas] = StackedReplicas
 
     def __init__(self, experiment: Experiment):
         self.experiment = experiment
@@ -97,15 +97,6 @@ class Simulator(Engine):
     def pause_when(self, wants_pause: Callable[[], bool]) -> None:
         """Poll `wants_pause` like the function of `stop_when`."""
         self._wants_pause = wants_pause
-
-    def event_queue(self, clock: Clock) -> EventHeap | None:
-        """Build the queue of the simulated sites, if workers exchange through a bucket."""
-        if self.experiment.config.over is None:
-            return None
-        from decentral.sites.simulated import building
-
-        assert isinstance(self.replica, StackedReplicas)
-        return building.queue_of(self.experiment, self.replica, clock)
 
     def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
         """Build the stacked replica of all current workers, in its initial state.
@@ -136,24 +127,20 @@ class Simulator(Engine):
         comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)
         workers = torch.tensor(self.members, device=config.sim.device)
         if isinstance(algorithm.rule, AsynchronousRule):
-            parts = gradient, algorithm.rule, comm
-            factories = experiment.make_optimizer, experiment.make_scheduler
-            options: dict[str, Any] = {
-                "average_buffers": config.buffers == "average",
-                "watches_drift": experiment.watches_drift,
-                "estimates_consensus": experiment.estimates_consensus,
-            }
-            if config.over is not None:
-                from decentral.sites.simulated import building
-
-                return building.replicas_of(experiment, *parts, *factories, **options)
-            return StackedReplicas(
-                *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
+            return self._asynchronous_replicas(
+                gradient,
+                algorithm.rule,
+                comm,
+                experiment.make_optimizer,
+                experiment.make_scheduler,
+                average_buffers=config.buffers == "average",
+                watches_drift=experiment.watches_drift,
+                estimates_consensus=experiment.estimates_consensus,
+                loss_scale=experiment.loss_scale(workers),
             )
         tensors = WorkerTensors(gradient.changed_tensors, gradient.load_changed_tensors)
         if self._shared_changes is not None and gradient.modules is None:
-            in_hook = partial(self._shared_changes.values.in_step_hook, *self._shared)
-            tensors = tensors._replace(in_step_hook=in_hook)
+            tensors.in_step_hook = partial(self._shared_changes.values.in_step_hook, *self._shared)
         return experiment.replica(
             gradient, comm, workers, self.members, scaling=gradient.scaling, tensors=tensors
         )
@@ -181,7 +168,7 @@ class Simulator(Engine):
         with self._using_threads(), trials.isolated(experiment.task):
             return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
-    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+    def train(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         if (order := segment.order) is not None and order.has_changed and order != self._order:
             self._order, members = order, self.members
             self._use_sampler(self.experiment.data.sampler([*members], members, order=order))
@@ -194,9 +181,9 @@ class Simulator(Engine):
 
         with self._using_threads(self._step_threads), self._gradient.segment():
             if isinstance(self.replica, SynchronousReplica):
-                report = self.replica.run(segment, stops_before)
+                report = self.replica.run_steps(segment, stops_before)
             else:
-                report = self.replica.run(segment)
+                report = self.replica.run_steps(segment)
         data_s = self._gradient.loader.stopwatch.take()
         return replace(report, data_s=np.full(len(self.members), data_s))
 

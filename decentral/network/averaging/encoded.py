@@ -11,16 +11,15 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.averaging.models import Stages
 from decentral.core.comm import Comm, Pending, is_finite
 from decentral.errors import PeerError
-from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.averaging.error_feedback import feeding, finish_mean
 from decentral.network.codecs.encoding import (
     Codec,
-    Compressor,
     Encoding,
     Mean,
-    Whole,
     encoding_for_mean,
     ordered_mean,
 )
@@ -62,7 +61,7 @@ def mean_stages(
 
 
 def average_in_stages(
-    flat: Tensor, parts: Sequence[Codec], comm: Exchanges, errors: ErrorFeedback | None = None
+    flat: Tensor, parts: Sequence[Codec], comm: Exchanges, errors: CodecState | None = None
 ) -> Iterator[None]:
     """Replace the `parts` of `flat`, [..., D], by their encoded mean, unless an exchange fails.
 
@@ -70,7 +69,7 @@ def average_in_stages(
     """
     encoding = first = second = encoding_for_mean(parts, comm.n)
     if errors is not None:
-        first, second = errors.feeding(encoding, "own"), errors.feeding(encoding, "mean")
+        first, second = feeding(errors, encoding, "own"), feeding(errors, encoding, "mean")
     reduce = partial(second.reduce, mean=ordered_mean)
     stages = mean_stages(encoding, [first.encode(flat)], comm, reduce).send(0)
     yield
@@ -100,7 +99,7 @@ def means_with_feedback(
     encode: Callable[[Encoding], Tensor],
     comm: Comm,
     step: int,
-    errors: ErrorFeedback,
+    errors: CodecState,
     weights: Tensor | None = None,
 ) -> Iterator[Tensor] | None:
     """Average the messages that `encode` returns, with error feedback. Yield each part's mean.
@@ -111,13 +110,13 @@ def means_with_feedback(
     if errors.is_paused:
         return None
     mean = weighted_mean(comm, weights, masks=False)
-    reduce = partial(keeping_marker, partial(errors.feeding(encoding, "mean").reduce, mean=mean))
-    message = encode(errors.feeding(encoding, "own"))
+    reduce = partial(keeping_marker, partial(feeding(errors, encoding, "mean").reduce, mean=mean))
+    message = encode(feeding(errors, encoding, "own"))
     received = mean_stages(encoding, [message], comm, reduce).run(step)
     if comm.failure is not None or _any_marker(received):
         errors.clear()
         return None
-    errors.finish()
+    finish_mean(errors)
     return encoding.means(received, mean)
 
 
@@ -163,15 +162,3 @@ def has_marker(messages: Tensor, marker: int) -> Tensor:
     The last three bytes suffice, because an ordinary message ends with a finite scale.
     """
     return (messages[..., -3:] == marker).all(dim=-1)
-
-
-def start_change(comm: Comm, v: Tensor, step: int, codec: Compressor, key: Tensor) -> Pending:
-    """Start gossiping `v` with `codec`. The result is sum_j W(step)_ij (Q(v_j) - Q(v_i))."""
-    whole = Whole(codec, v, key)
-    wait = comm.start_gossip(whole.encode(v), step)
-
-    def finish() -> Tensor:
-        local, mixed = wait()(whole.decode)
-        return mixed - local
-
-    return finish

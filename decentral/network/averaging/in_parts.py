@@ -27,6 +27,7 @@ from decentral.network.averaging.encoded import (
     mean_stages,
     weighted_mean,
 )
+from decentral.network.averaging.error_feedback import check_gradient, feeding, finish_mean
 from decentral.network.averaging.models import QuantizedGossip, add_to_anchor_
 from decentral.network.codecs.chunks import Chunk, model_encoding, split_model
 from decentral.network.codecs.encoding import Encoding, count_pieces, ordered_mean
@@ -108,7 +109,7 @@ class _Parts:
     def encoding(self, place: slice, stage: Literal["own", "mean"]) -> Encoding:
         """Return the encoding of the range `place` in one `stage` of the exchange."""
         encoding = self.encodings[place.start]
-        return encoding if self.errors is None else self.errors.feeding(encoding, stage)
+        return encoding if self.errors is None else feeding(self.errors, encoding, stage)
 
     def encode(self, place: slice) -> Tensor:
         """Return the message for the range `place`."""
@@ -234,7 +235,7 @@ class MeanInParts:
                 self._average_whole()
             return
         self._count()
-        models.errors.finish()
+        finish_mean(models.errors)
         message = self._parts.join(received)
         del received
         if count_pieces(self._exchange.n) > 1:
@@ -246,7 +247,7 @@ class MeanInParts:
         else:
             whole.write(means, models.x)
             if self._parts.errors is not None:
-                self._parts.errors.check_gradient(models.x)
+                check_gradient(self._parts.errors, models.x)
 
     def _count(self) -> None:
         """Count the traffic as the simulator does. The parts have a little more padding."""

@@ -37,6 +37,7 @@ from decentral.network.averaging.encoded import (
     means_with_feedback,
     weighted_mean,
 )
+from decentral.network.averaging.error_feedback import feeding, finish_mean
 from decentral.network.codecs.chunks import model_encoding, split_model
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.network.codecs.quantization import MessageBits, has_feedback
@@ -163,8 +164,8 @@ class QuantizedMean(ModelAverage):
         masks, is_exact = _any(has_marker(received, NOT_FINITE), has_marker(received, REPLACED))
         mean = weighted_mean(models.comm, models.weights, masks)
         if self.is_late and has_feedback(self.bits) and not (masks or is_exact):
-            message = models.errors.feeding(self._encoding(models), "mean").reduce(received, mean)
-            models.errors.finish()
+            message = feeding(models.errors, self._encoding(models), "mean").reduce(received, mean)
+            finish_mean(models.errors)
             return message
         models.errors.clear()
         if is_exact:

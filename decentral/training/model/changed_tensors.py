@@ -9,9 +9,10 @@ changed_values.py travel in the same states.
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +20,9 @@ from torch import Tensor, nn
 from decentral.compat.workers import with_current_paths
 from decentral.core.averaging.checksums import digest
 from decentral.core.comm import all_finite
+from decentral.core.extensions import Extension
 from decentral.inspection.snapshot import Snapshot
-from decentral.tasks.task import OWN_FUNCTIONS, functions_of
+from decentral.tasks.task import OWN_FUNCTIONS, functions_of, shown_path
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import (
     load_unsaved_buffers,
@@ -37,7 +39,8 @@ MAX_BYTES = 2**27  # for all tensors
 MAX_PART_BYTES = 2**23  # for the smallest tensors of a larger model
 
 
-class WorkerTensors(NamedTuple):
+@dataclass
+class WorkerTensors(Extension):
     """Reads and loads the changed tensors of the worker in a given row of a replica.
 
     `in_step_hook` returns the context in which a task's hooks run.
@@ -189,7 +192,8 @@ def changed_attributes(model: nn.Module, initial: nn.Module) -> dict[str, Any]:
 def not_finite_names(model: nn.Module, loss: Any) -> set[str]:
     """Return the paths of the `untrained_tensors` that contain a NaN or an infinity."""
     tensors = untrained_tensors(model, loss).items()
-    return {name for name, t in tensors if t.is_floating_point() and not all_finite(local(t))}
+    floats = {name: local(t) for name, t in tensors if t.is_floating_point()}
+    return {shown_path(name) for name, t in floats.items() if not all_finite(t)}
 
 
 def without_large_base(

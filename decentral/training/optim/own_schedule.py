@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decentral.config.user_code import error_with_line, named_object
 from decentral.errors import UserError
-from decentral.training.local_optimizer import SCHEDULED
+from decentral.training.worker_optimizer import SCHEDULED
 from decentral.utils.signatures import signature
 
 KEY = "lr_schedule.name"

@@ -145,7 +145,7 @@ def _check_unit(config: Config, scheduler: Any, signs: list[str]) -> None:
     counts = [vars(scheduler).get(name, 0) for name in ("step_size", "T_0", "T_max")]
     largest = max(*counts, *vars(scheduler).get("milestones", ()))
     if 0 < largest <= config.epochs:
-        signs = [*signs, f"its longest interval would be {largest} of {config.steps:,} steps"]
+        signs = [*signs, f"its options would cover only {largest} of {config.steps:,} steps"]
     if signs:
         raise UserError(
             f"is required, because the schedule may be written in epochs. In steps, {signs[0]}."

@@ -19,8 +19,9 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import get_total_norm
 
+from decentral.core.averaging.codec_state import CodecState
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.averaging.error_feedback import check_gradient, check_scale
 from decentral.network.codecs.chunks import split_into_messages
 from decentral.network.codecs.quantization import Bits, has_feedback
 from decentral.training.model.flat_model import evenly_spaced
@@ -60,7 +61,7 @@ class Reducer:
         ]
         self._pruned: set[Tensor] | None = None  # found in the first backward pass
         # By the ids of a bucket's parameters, because DDP builds its buckets twice.
-        self._errors: dict[tuple[int, ...], ErrorFeedback] = {}
+        self._errors: dict[tuple[int, ...], CodecState] = {}
         self._sample: Tensor | None = None  # of the weights, in the last backward pass
         self._weight = 1.0  # of this machine, relative to the average machine
         self._machines = 1
@@ -156,8 +157,8 @@ class Reducer:
         messages = split_into_messages(shapes, self._bits, buffer.is_cpu)
         errors = None
         if has_feedback(self._bits):
-            errors = self._errors.setdefault(_ids(bucket), ErrorFeedback())
-            errors.check_scale(buffer)
+            errors = self._errors.setdefault(_ids(bucket), CodecState())
+            check_scale(errors, buffer)
         for chunks in messages:
             bucket.means.append(average_in_stages(buffer, chunks, self.exchanges, errors))
         _advance(bucket.means)
@@ -171,7 +172,7 @@ class Reducer:
             buffer, _, means, corrections, future = bucket
             _advance(means)
             if (errors := self._errors.get(_ids(bucket))) is not None:
-                errors.check_gradient(buffer)
+                check_gradient(errors, buffer)
             for correct in corrections:
                 correct()
             local.broadcast_(buffer)

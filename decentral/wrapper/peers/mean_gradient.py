@@ -13,6 +13,7 @@ from decentral.core.comm import all_finite
 from decentral.core.measurements import sketch
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
+from decentral.network.averaging.error_feedback import check_scale
 from decentral.training.model.flat_model import copy_tensors, local
 from decentral.training.unused_by_all import UnusedByAll
 from decentral.utils.messages import warn
@@ -113,7 +114,7 @@ class MeanGradient:
         # Quantizing an accumulated mean again would multiply its error.
         common = None if last is None else self._common_part(gradient, last, replica)
         replica.clip_(gradient if common is None else gradient.sub_(common))
-        replica.errors.check_scale(gradient)
+        check_scale(replica.errors, gradient)
         replica.rule.average_gradient_(replica, gradient)
         if common is not None:
             gradient += common

@@ -11,12 +11,11 @@ from torch import Tensor
 from decentral.algorithms import Algorithm
 from decentral.compat import loops
 from decentral.core.keys import Keys
-from decentral.core.synchronous import Periods, SynchronousReplica
+from decentral.core.synchronous import SynchronousReplica
 from decentral.network.peer import PeerComm
-from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
-from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
+from decentral.training.worker_optimizer import WorkerOptimizer
 from decentral.utils.host_threads import own_cores
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
@@ -117,17 +116,13 @@ class MethodState:
             clips=None if limit is None else Clipping(limit, model.layout),
         )
         optimizers = cast(torch.optim.Optimizer, self._optimizers)
-        rule = self._algorithm.rule
-        assert not isinstance(rule, AsynchronousRule), "refused by wrap"
         # The warm-up is in steps, so the length of the run is not needed.
         recipe = self._algorithm.recipe(0, optimizers, self._optimizers.nested, self._prints)
-        self.replica = SynchronousReplica(
-            rule,
-            LocalOptimizer(model, lambda flat: optimizers, counted=model.counted),
+        self.replica = self._algorithm.replica(
+            WorkerOptimizer(model, lambda flat: optimizers, counted=model.counted),
             comm,
             self._keys,
             options,
-            Periods(self._algorithm.gossip_period, self._algorithm.schedule.group_period),
             repair,
             recipe,
         )

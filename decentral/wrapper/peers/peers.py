@@ -326,7 +326,7 @@ class Peers(Strategy):
     def _exchange(self, segment: Segment) -> None:
         """Take a step with an exchange on the flat copy, and write the result into the model."""
         if segment.informs_schedule:
-            report = self.replica.run(segment)
+            report = self.replica.run_steps(segment)
             if report.moved is not None:
                 self._update_schedule(segment.start, report.moved, report.gradient_square)
         else:

@@ -11,7 +11,7 @@ from torch import nn
 import decentral
 from decentral.config.reading import load
 from decentral.core.averaging.buffers import BufferAverages
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.evaluation import averaged_model as evaluation
 from decentral.engines.evaluation.averaged_model import recalibrated, recalibration_batches
 from decentral.engines.evaluation.scoring import Scoring
@@ -74,7 +74,7 @@ def finished(config, **changes):
     """The simulator at the end of a run, and its records."""
     experiment = prepare(load(config | changes))
     simulator = Simulator(experiment)
-    return simulator, list(Coordinator(experiment, simulator).run())
+    return simulator, list(RunCoordinator(experiment, simulator).records())
 
 
 def statistics(state, x):

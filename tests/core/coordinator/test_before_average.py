@@ -12,10 +12,10 @@ import decentral
 from decentral.algorithms import Algorithm, Averaging
 from decentral.config.reading import load
 from decentral.core.coordinator.columns import BEFORE_AVERAGE, CONSENSUS
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.rule import StepRule
 from decentral.core.schedules import Every
 from decentral.core.stacked import StackedComm
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.evaluation.own_models import columns
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -104,8 +104,8 @@ def config_of(name, **changes):
 def records_of(config) -> dict[Any, Any]:
     """The records and the workers' metrics, by step."""
     experiment = prepare(config)
-    coordinator = Coordinator(experiment, Simulator(experiment))
-    records = filter(None, coordinator.run())
+    coordinator = RunCoordinator(experiment, Simulator(experiment))
+    records = filter(None, coordinator.records())
     return {record["step"]: (record, coordinator.evaluator.worker_metrics) for record in records}
 
 
@@ -183,7 +183,7 @@ def test_only_the_averages_that_records_show_are_measured(monkeypatch):
     monkeypatch.setattr(
         simulator, "evaluate_workers", lambda _: evaluated.append(segments[-1].stop) or evaluate()
     )
-    list(Coordinator(experiment, simulator).run())
+    list(RunCoordinator(experiment, simulator).records())
     assert [segment.stop for segment in segments if segment.before_average] == [9, 18, 21]
     assert evaluated == [17, 20]
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.preflight import prepare
 from tests.helpers import churn
 
@@ -46,7 +46,7 @@ def test_the_check_sees_a_mean_that_moves():
     script = [{"kind": "lose", "probability": 0.05, "of": "messages"}]
     config = churn.CONFIG | {"steps": 50, "topology": {"name": "ring"}, "faults": script}
     engine = churn.WatchedSimulator(prepare(load(config)), 50)
-    list(Coordinator(engine.experiment, engine).run())
+    list(RunCoordinator(engine.experiment, engine).records())
     assert engine.mixing_error > 1e-6
 
 
@@ -65,7 +65,7 @@ def test_without_learning_the_live_workers_reach_consensus():
     engine = churn.WatchedSimulator(prepare(load(config)), 400)
     start = torch.randn(16, 10, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     engine.replica.x.copy_(start)
-    list(Coordinator(engine.experiment, engine).run())
+    list(RunCoordinator(engine.experiment, engine).records())
     assert engine.members == tuple(range(6, 16))
     assert engine.change_error < ROUND_OFF
     assert engine.mixing_error < ROUND_OFF

@@ -94,7 +94,7 @@ def test_the_memory_of_the_old_group_is_freed_at_once(points, optimizer):
     segment = Segment(0, 2, Averaging.NEIGHBOURS, True, record=True)
     gc.disable()
     try:
-        simulator.run(segment)
+        simulator.train(segment)
         replica = simulator.replica
         assert isinstance(replica, SynchronousReplica)
         state = [t for held in replica.optimizer.state.values() for t in held.values()]
@@ -231,7 +231,7 @@ def tensors(value):
 )
 def test_new_workers_start_from_the_mean_model_and_state(quick, change, count):
     simulator = Simulator(build(load(quick | change)))
-    simulator.run(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
+    simulator.train(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
 
     def memory():
         replica = simulator.replica
@@ -256,7 +256,7 @@ def test_state_that_depends_on_the_group_starts_again_with_a_new_group(method):
     options = {"compression": {"name": "top_k", "fraction": 0.5}, "consensus_step": 0.4}
     algorithm = PRESETS[method](**options if method == "choco_sgd" else {})
     replica = replica_of(algorithm, Quadratic(), topology)
-    replica.run(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
+    replica.run_steps(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
     fresh_problem = Quadratic()
     fresh_problem.parameters = replica.x.clone()
     fresh = replica_of(algorithm, fresh_problem, topology)
@@ -269,7 +269,7 @@ def test_state_that_depends_on_the_group_starts_again_with_a_new_group(method):
 
 def test_parallel_workers_have_one_model_again_after_a_failure():
     replica = replica_of(PRESETS["parallel_sgd"](), Quadratic())
-    replica.run(Segment(0, 2, Averaging.NOBODY, False, record=False))
+    replica.run_steps(Segment(0, 2, Averaging.NOBODY, False, record=False))
     replica.x[0] += 1
     mean = replica.x.mean(0)
     change_workers(replica, replica.comm, None)
@@ -282,11 +282,11 @@ def test_an_interrupted_average_is_completed():
     """
     algorithm = PRESETS["slowmo"](period=4)
     replica = replica_of(algorithm, Quadratic())
-    replica.run(Segment(0, 3, Averaging.NOBODY, False, record=False))
+    replica.run_steps(Segment(0, 3, Averaging.NOBODY, False, record=False))
     x = replica.x.clone()
     replica.state["outer_model"][0] += 1  # as if worker 0 had had its global average
     outer = replica.state["outer_model"].mean(0)
-    report = replica.run(Segment(3, 3, Averaging.NOBODY, True, record=True))
+    report = replica.run_steps(Segment(3, 3, Averaging.NOBODY, True, record=True))
     assert report.stop == 3
     assert not report.loss.any()
     assert report.deviation is not None

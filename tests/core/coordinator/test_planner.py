@@ -139,7 +139,7 @@ def test_no_batch_is_drawn_twice(quick, monkeypatch):
     indices = sampler.indices
     engine = Simulator(experiment)
     monkeypatch.setattr(sampler, "indices", lambda self, k: drawn.append(k) or indices(self, k))
-    for _ in decentral.core.coordinator.coordinator.Coordinator(experiment, engine).run():
+    for _ in decentral.core.coordinator.coordinator.Coordinator(experiment, engine).records():
         pass
     assert drawn == list(range(len(drawn)))
     assert len(drawn) > 24 * 2

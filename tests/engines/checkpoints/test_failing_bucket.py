@@ -297,8 +297,8 @@ def test_a_stop_saves_before_the_evaluation_of_its_step(tmp_path, steps):
         has_run.append(segment.stop)
         return plain_run(engine, segment, ahead)
 
-    has_run, plain_run, watcher = [0], Simulator.run, StopsInStep4()
-    with mock.patch.object(Simulator, "run", run):
+    has_run, plain_run, watcher = [0], Simulator.train, StopsInStep4()
+    with mock.patch.object(Simulator, "train", run):
         keys = {"steps": steps, "checkpoint.every": None}
         result = decentral.run(CONFIG, out=tmp_path, watcher=watcher, **keys)
     assert watcher.saved == [4]

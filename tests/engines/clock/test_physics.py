@@ -10,7 +10,7 @@ import torch
 
 import decentral
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
@@ -59,12 +59,12 @@ def traced(case, buffers):
     experiment, events = prepare(config_of(case, buffers)), []
 
     class Tracing(Simulator):
-        def run(self, *arguments):
-            report = super().run(*arguments)
+        def train(self, *arguments):
+            report = super().train(*arguments)
             events.extend(report.events)
             return report
 
-    *_, last = Coordinator(experiment, Tracing(experiment)).run()
+    *_, last = RunCoordinator(experiment, Tracing(experiment)).records()
     return events, last["bytes_sent"]
 
 

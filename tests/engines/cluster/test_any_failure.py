@@ -111,7 +111,7 @@ def inject_in_driver(monkeypatch, folder, name, make_error):
 
 def replace_a_worker(monkeypatch):
     """Kill the last worker at step 4. The others wait for its replacement."""
-    replacements, run = RayEngine.replacements, RayEngine.run
+    replacements, run = RayEngine.replacements, RayEngine.train
 
     def killing(engine, segment, ahead):
         if segment.start == 4:
@@ -122,7 +122,7 @@ def replace_a_worker(monkeypatch):
         engine._worker_group.wait_for(absent)
         return replacements(engine, absent)
 
-    monkeypatch.setattr(RayEngine, "run", killing)
+    monkeypatch.setattr(RayEngine, "train", killing)
     monkeypatch.setattr(RayEngine, "replacements", waiting)
 
 

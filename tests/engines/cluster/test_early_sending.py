@@ -14,9 +14,9 @@ from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.early_sending import why_not_early
 from decentral.config.reading import load
 from decentral.core.adapt_then_combine import AdaptThenCombine
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.schedules import Every
 from decentral.core.segment import Segment
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.errors import UserError
 from decentral.network import gossip
@@ -58,7 +58,9 @@ def trained(rank, config, port):
             stack.enter_context(mock.patch.object(gradient_buckets, "BUCKETS", 3))
             stack.enter_context(mock.patch.object(gradient_buckets, "MAX_BUCKET_BYTES", 8))
         worker = joined_worker(config, port, rank)
-        records = [*Coordinator(worker._experiment, OneProcess(worker, config.workers)).run()]
+        records = [
+            *RunCoordinator(worker._experiment, OneProcess(worker, config.workers)).records()
+        ]
     x = np.concatenate([worker._replica.x, worker._replica.buffers])
     return [*filter(None, records)], x, next(parts)
 
@@ -217,7 +219,7 @@ def memory_after_a_failure(rank, config, port):
     worker = joined_worker(config, port, rank)
     memory = worker._gradient.memory
     if rank == 0:
-        worker._replica.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        worker._replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
         assert worker._comm.failure is not None
     worker.close()
     return worker._gradient.memory is not memory
@@ -256,7 +258,7 @@ def forgetful(averages: bool):
 def refused_step(rank, config, port):
     worker = joined_worker(config, port, rank)
     with pytest.raises(UserError, match="must pass the result"):
-        worker._replica.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        worker._replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
     worker.close()
 
 

@@ -12,9 +12,9 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.cluster.engine import RayEngine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -283,8 +283,8 @@ def test_a_killed_worker_is_named_at_once(cluster):
     experiment = prepare(config)
     engine = RayEngine(experiment, clock=ManualClock())  # so no deadline of the driver passes
     try:
-        coordinator = Coordinator(experiment, engine)
-        segments = coordinator.run()
+        coordinator = RunCoordinator(experiment, engine)
+        segments = coordinator.records()
         next(segments)
         pid = engine._worker_group.workers[2].pid
         os.kill(pid, signal.SIGKILL)
@@ -347,8 +347,8 @@ def test_the_simulator_takes_only_threads_that_the_work_is_worth(quick, monkeypa
         seen.append(torch.get_num_threads())
         return original(self, *_, **__)
 
-    original = SynchronousReplica.run
-    monkeypatch.setattr(SynchronousReplica, "run", watch)
+    original = SynchronousReplica.run_steps
+    monkeypatch.setattr(SynchronousReplica, "run_steps", watch)
     before = torch.get_num_threads()
     large = {"name": "digits", "batch_size": 64, "model": {"name": "mlp", "hidden": [1024, 1024]}}
     try:
@@ -393,7 +393,7 @@ def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, w
         for cores in (1, 2, 3, 8):
             torch.set_num_threads(cores)
             simulator = Simulator(experiment := prepare(load(config)))
-            list(Coordinator(experiment, simulator).run())
+            list(RunCoordinator(experiment, simulator).records())
             ends.append(simulator.replica.x)
     finally:
         torch.set_num_threads(before)

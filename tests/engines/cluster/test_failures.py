@@ -18,12 +18,12 @@ import ray
 import yaml
 
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.coordinator.failures import Failure
 from decentral.core.coordinator.time_split import TimeSplit
 from decentral.core.segment import Report
 from decentral.engines.cluster.processes import local_head, ray_cluster
-from decentral.engines.engine import Engine
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
+from decentral.engines.engine import RunEngine
 from decentral.engines.preflight import prepare
 from decentral.errors import WorkerError
 from decentral.network.timeout import AdaptiveTimeout
@@ -64,7 +64,7 @@ def test_overlapped_work_counts_for_the_timeout_and_waiting_does_not(clock):
 # What the coordinator asks an engine for.
 
 
-class Scripted(Engine):
+class Scripted(RunEngine):
     """`asked` has the segments, and `told` those that were announced with each."""
 
     members = (0, 1, 2)
@@ -76,7 +76,7 @@ class Scripted(Engine):
     def is_ahead(self):
         return bool(self.told[-1])
 
-    def run(self, segment, ahead=()):
+    def train(self, segment, ahead=()):
         self.asked.append(segment)
         self.told.append([(s.start, s.stop) for s in ahead])
         return Report(
@@ -111,7 +111,7 @@ def ahead(quick, seconds=1000.0, **changes):
     config = load(quick | {"workers": 3, "steps": 24, "record": record} | changes)
     engine = Scripted()
     engine.ahead_s = seconds
-    return Coordinator(prepare(config), engine), engine
+    return RunCoordinator(prepare(config), engine), engine
 
 
 def test_the_time_until_a_failure_is_noticed_counts_as_recovery(quick, clock):
@@ -123,24 +123,24 @@ def test_the_time_until_a_failure_is_noticed_counts_as_recovery(quick, clock):
         def failures(self):
             return failures
 
-        def run(self, segment, ahead=()):
+        def train(self, segment, ahead=()):
             clock.sleep(4.0)
             if segment.start == 8:
                 clock.sleep(13.0)
                 failures.append(Failure(8, [3], "worker 3 has vanished", 3, recovery_s=2.0))
-            return replace(super().run(segment, ahead), busy_s=np.full(3, 3.0))
+            return replace(super().train(segment, ahead), busy_s=np.full(3, 3.0))
 
     times = TimeSplit(clock.now)
     times.switch("waiting")
     config = load(quick | {"workers": 3, "record": {"every": 4}})
-    list(Coordinator(prepare(config), Failing(), times=times).run())
+    list(RunCoordinator(prepare(config), Failing(), times=times).records())
     assert times.seconds()["recovery"] == 13.0
 
 
 def test_segments_are_announced_up_to_the_next_evaluation(quick):
     coordinator, engine = ahead(quick)
     settled = []
-    for _ in coordinator.run():
+    for _ in coordinator.records():
         settled.append((coordinator.step, coordinator.may_stop))
     # The workers' own models are evaluated one step before the last average.
     assert [segment.stop for segment in engine.asked] == [4, 8, 11, 12, 16, 20, 23, 24]
@@ -162,7 +162,7 @@ def test_segments_are_announced_up_to_the_next_evaluation(quick):
 )
 def test_segments_that_may_change_are_not_announced(quick, changes):
     coordinator, engine = ahead(quick, **changes)
-    list(coordinator.run())
+    list(coordinator.records())
     assert len(engine.told) >= 6
     assert not any(engine.told)
 
@@ -171,7 +171,7 @@ def test_segments_are_announced_for_as_long_as_the_engine_asks(quick):
     coordinator, engine = ahead(quick)
     coordinator._step_s = 0.25
     engine.ahead_s = 1.5  # six steps: until the segment that reaches them
-    next(coordinator.run())
+    next(coordinator.records())
     assert engine.told == [[(4, 8)]]
 
 

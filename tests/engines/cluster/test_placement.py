@@ -14,7 +14,6 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.placement import (
     between,
@@ -26,6 +25,7 @@ from decentral.engines.cluster.placement import (
     traffic,
 )
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.preflight import prepare
 from tests.helpers.runs import assert_same_records
 
@@ -206,7 +206,7 @@ def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, p
     experiment = prepare(config)
     engine = RayEngine(experiment)
     try:
-        records = [record for record in Coordinator(experiment, engine).run() if record]
+        records = [record for record in RunCoordinator(experiment, engine).records() if record]
         nodes = [*engine.machines.values()]
         numbers = engine.ask(lambda worker: worker._number)
     finally:

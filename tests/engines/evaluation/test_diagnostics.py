@@ -15,7 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.evaluation.diagnostics import gradient_norms, hutchinson, top_eigenvalue
 from decentral.engines.evaluation.objective import MAX_PASS_SAMPLES, Objective, fixed_sample, split
 from decentral.engines.experiment import build
@@ -299,7 +299,7 @@ def test_drift_is_the_distance_from_the_last_global_average(quick, algorithm):
     engine = Simulator(experiment)
     x = engine.replica.x
     start, models, rows = x[0].clone(), [], []
-    for row in Coordinator(experiment, engine).run():
+    for row in RunCoordinator(experiment, engine).records():
         rows.append(row)
         models.append(x.clone())
     # After step 7, the last, nobody averages globally: models are those before its averaging
@@ -338,7 +338,7 @@ def test_a_new_workers_drift_starts_where_the_others_does(quick):
         )
     )
     engine = Simulator(experiment)
-    for _ in Coordinator(experiment, engine).run():
+    for _ in RunCoordinator(experiment, engine).records():
         anchor = engine.replica.anchor
         assert anchor is not None
         assert len(anchor) == len(engine.members)

@@ -13,7 +13,7 @@ import torch
 import decentral
 from decentral import Task
 from decentral.config.reading import load, parse_overrides
-from decentral.core.coordinator.coordinator import Coordinator
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.loop import waiting_advice
 from decentral.engines.preflight import with_evaluation
@@ -49,16 +49,16 @@ def messages(share=lambda step: 0.3, nodes="abcd", keys=None):
     class Timed(Simulator):
         machines = property(lambda _: dict(enumerate(nodes)))
 
-        def run(self, segment, ahead=()):
+        def train(self, segment, ahead=()):
             steps = range(segment.start, segment.stop)
             wait_s = sum(np.broadcast_to(share(step), 4) for step in steps)
-            return replace(super().run(segment), wait_s=wait_s, busy_s=len(steps) - wait_s)
+            return replace(super().train(segment), wait_s=wait_s, busy_s=len(steps) - wait_s)
 
     experiment, said = with_evaluation(build(load(CONFIG, keys))), {}
     with closing(Timed(experiment)) as engine:
-        coordinator = Coordinator(experiment, engine, observers=waiting_advice.advisers(engine))
+        coordinator = RunCoordinator(experiment, engine, observers=waiting_advice.advisers(engine))
         with sent_to(lambda line: said.update({coordinator.step: line})):
-            list(coordinator.run())
+            list(coordinator.records())
     return said
 
 

@@ -12,10 +12,10 @@ from decentral.algorithms import PRESETS, Algorithm, Averaging, StepRule
 from decentral.config.reading import load
 from decentral.core.averaging.buffers import BufferAverages
 from decentral.core.averaging.models import ModelAverage
-from decentral.core.coordinator.coordinator import Coordinator
 from decentral.core.measurements import sketch
 from decentral.core.schedules import Every
 from decentral.core.stacked import StackedComm
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -67,7 +67,7 @@ def config_of(n=5, name="gossip_pga", config=(), **options):
 def steps_of(config):
     """Yield the simulator's replica after each step."""
     simulator = Simulator(experiment := prepare(load(config)))
-    for _ in Coordinator(experiment, simulator).run():
+    for _ in RunCoordinator(experiment, simulator).records():
         yield simulator.replica
 
 

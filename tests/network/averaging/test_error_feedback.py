@@ -8,9 +8,10 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import decentral
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.stacked import StackedComm
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.averaging.error_feedback import check_gradient
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.codecs.quantization import Quantizer
 from tests.helpers.processes import run_on_ranks
@@ -33,7 +34,7 @@ def mean_of(gradients, errors, shapes=SHAPES):
 
 
 def test_both_stages_follow_the_equations():
-    quantizer, errors = Quantizer(2, 96, 32), ErrorFeedback()
+    quantizer, errors = Quantizer(2, 96, 32), CodecState()
 
     def stage(u, error):
         v = u + 0.6 * error.float()
@@ -49,7 +50,7 @@ def test_both_stages_follow_the_equations():
 
 
 def test_a_steady_gradient_keeps_its_length():
-    errors, steady = ErrorFeedback(), normal(SIZE)
+    errors, steady = CodecState(), normal(SIZE)
     mean = sum(mean_of(steady + each, errors) for each in normal(50, 4, SIZE, seed=1)) / 50
     assert mean @ steady / steady.square().sum() == pytest.approx(1, abs=0.025)
 
@@ -70,14 +71,14 @@ def test_workers_that_reach_their_optimum_in_each_period_stay_near_it(workers, b
 def test_the_errors_of_successive_means_cancel(workers):
     gradients = normal(100, workers, SIZE)
     exact = gradients.mean(1).sum(0)
-    errors = ErrorFeedback()
+    errors = CodecState()
     lost = sum(mean_of(each, errors) for each in gradients) - exact
     lost_without = sum(mean_of(each, None) for each in gradients) - exact
     assert lost.norm() < 0.5 * lost_without.norm()  # 1 - beta, and a margin
 
 
 def test_rows_that_no_worker_uses_any_more_have_no_gradient():
-    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    errors, gradients = CodecState(), normal(3, SIZE)
     mean_of(gradients, errors)
     gradients[:, :96] = 0
     mean = mean_of(gradients, errors)
@@ -89,27 +90,27 @@ def test_rows_that_no_worker_uses_any_more_have_no_gradient():
 
 @pytest.mark.parametrize(("growth", "is_dropped"), [(3, False), (30, True)])
 def test_the_error_of_a_spike_is_dropped(growth, is_dropped):
-    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    errors, gradients = CodecState(), normal(3, SIZE)
     for scale in 1, 1, growth:
-        errors.check_gradient(mean_of(scale * gradients, errors))
-    assert mean_of(gradients, errors).equal(mean_of(gradients, ErrorFeedback())) == is_dropped
+        check_gradient(errors, mean_of(scale * gradients, errors))
+    assert mean_of(gradients, errors).equal(mean_of(gradients, CodecState())) == is_dropped
 
 
 def test_a_row_whose_gradient_is_rarely_large_keeps_its_errors():
     gradients = normal(100, 3, SIZE)
     gradients[1::2] *= 1e-3
-    errors = ErrorFeedback()
+    errors = CodecState()
     total, exact = sum(mean_of(each, errors) for each in gradients), gradients.mean(1).sum(0)
     assert total.dist(exact) < 0.3 * exact.norm()
 
 
 def test_a_gradient_that_is_not_finite_leaves_no_trace():
-    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    errors, gradients = CodecState(), normal(3, SIZE)
     comm = StackedComm(3, None, torch.float32)
     chunks = split_into_chunks(SHAPES, 2)
     for _ in average_in_stages(gradients * torch.inf, chunks, comm, errors):
         pass
-    assert mean_of(gradients, errors).equal(mean_of(gradients, ErrorFeedback()))
+    assert mean_of(gradients, errors).equal(mean_of(gradients, CodecState()))
 
 
 class Linear(nn.Module):
@@ -258,7 +259,7 @@ def test_an_error_does_not_outlive_its_meaning():
     gradients = INPUTS[100:103].flatten(1)
     for (interface, event), mean in run_on_ranks(3, after_each_event)[0].items():
         scale = 1e-3 if event == "lower scale" else 1.0
-        afresh = mean_of(scale * gradients, ErrorFeedback(), shapes=((8, 64),)) / scale
+        afresh = mean_of(scale * gradients, CodecState(), shapes=((8, 64),)) / scale
         assert mean.allclose(afresh) == (event != "none"), (interface, event)
 
 

@@ -108,7 +108,7 @@ def test_a_wire_format_keeps_the_mean_and_sends_fewer_bytes(wire, bytes_each):
     replica = replica_of(replace(PRESETS["gossip_sgd"](), wire=wire), problem, ring())
     for step in range(30):
         before = replica.x.mean(0)
-        replica.run(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False))
+        replica.run_steps(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False))
         expected = before - 0.1 * problem.value.mean(0)
         np.testing.assert_allclose(replica.x.mean(0), expected, atol=1e-14)
     assert replica.comm.bytes_sent == 30 * N * 2 * bytes_each

@@ -88,7 +88,7 @@ def test_a_worker_that_reads_ahead_gives_the_simulated_run(quick):
     with alone(read_ahead) as worker:
         for start in (0, 4):
             segment = Segment(start, start + 4, Averaging.NOBODY, True, record=False)
-            report = simulator.run(segment)
+            report = simulator.train(segment)
             (own,), _ = worker.run([segment])
             np.testing.assert_allclose(own.loss, report.loss, rtol=1e-9)
         x = worker._replica.x.clone()

@@ -174,7 +174,7 @@ def test_the_state_of_both_survives_a_checkpoint(quick):
 def test_new_workers_start_from_the_mean_state_of_both(quick):
     config = load(quick | {"optimizer": BOTH}, {"task.model": DEEP})
     simulator = Simulator(build(config))
-    simulator.run(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
+    simulator.train(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
 
     def memory():
         assert isinstance(simulator.replica, SynchronousReplica)

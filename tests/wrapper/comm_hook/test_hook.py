@@ -16,10 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.stacked import StackedComm
 from decentral.engines.experiment import build
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.averaging.error_feedback import check_gradient
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.tasks.data import fetch
 from decentral.utils.messages import sent_to
@@ -83,11 +84,11 @@ def simulated_mean(model, gradients, bits=2, errors=None):
     """Return the mean, with the `errors` of the earlier ones."""
     flat, shapes = torch.stack(gradients), tuple(p.shape for p in model.parameters())
     comm = StackedComm(len(flat), None, flat.dtype)
-    errors = (errors or ErrorFeedback()) if bits == 2 else None
+    errors = (errors or CodecState()) if bits == 2 else None
     for _ in average_in_stages(flat, split_into_chunks(shapes, bits), comm, errors):
         pass
     if errors is not None:
-        errors.check_gradient(flat)
+        check_gradient(errors, flat)
     return flat[0]
 
 
@@ -97,10 +98,10 @@ def check_steps(rank, dtype=torch.float32, bits=2, wrap=lambda ddp: ddp, **optio
     forward = wrap(DistributedDataParallel(model, **(SMALL_BUCKETS | options)))
     decentral.compress_gradients(forward, bits, machine=rank)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    errors = ErrorFeedback()
+    errors = CodecState()
     for step in range(4):
         if step == (2 if options.get("static_graph") else 1):  # DDP has rebuilt its buckets
-            errors = ErrorFeedback()
+            errors = CodecState()
         gradients = [local_gradient(model, batch(step, other)) for other in ranks]
         optimizer.zero_grad()
         forward(batch(step, rank)).backward()
@@ -184,7 +185,7 @@ def with_unused(rank):
     model = net()
     ddp = hooked(model, find_unused_parameters=True)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    errors = ErrorFeedback()
+    errors = CodecState()
     for step, users in enumerate([{0}, set(), {1, 2}]):
         gradients = [local_gradient(model, batch(step, r), uses_side=r in users) for r in range(3)]
         model.zero_grad()
@@ -235,7 +236,7 @@ def joining(rank, machines):
     with ddp.join():
         for step in range(steps[rank]):
             if step < 2:  # DDP rebuilds its buckets once
-                errors = ErrorFeedback()
+                errors = CodecState()
             gradients = [
                 local_gradient(model, batch(step, r)) * (step < steps[r]) for r in range(3)
             ]
@@ -260,7 +261,7 @@ def on_machines(rank, machines):
     compression = decentral.compress_gradients(ddp, machine=machines[rank])
     for step in range(3):
         if step < 2:  # DDP rebuilds its buckets once
-            errors = ErrorFeedback()
+            errors = CodecState()
         sums = dict.fromkeys(machines, 0)
         for other, name in enumerate(machines):
             sums[name] += local_gradient(model, batch(step, other)) * (len(sums) / len(machines))

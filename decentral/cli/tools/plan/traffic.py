@@ -34,7 +34,9 @@ class Traffic:
             for step in range(2 * period + 2):
                 segment = next_segment(algorithm, step, [step + 1])
                 is_local = not replica.exchanges(segment)
-                events = [Event("compute", step, 0)] if is_local else replica.run(segment).events
+                events = (
+                    [Event("compute", step, 0)] if is_local else replica.run_steps(segment).events
+                )
                 self._steps.append(events)
 
     def at(self, step: int) -> list[Event]:

@@ -9,10 +9,10 @@ from torch import Tensor
 
 from decentral.cli.tools.plan.advice import Codec
 from decentral.cli.tools.profile.link import now
+from decentral.core.averaging.codec_state import CodecState
 from decentral.core.comm import Pending
 from decentral.errors import PeerError
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import encoded_size, split_into_chunks, split_into_messages
 from decentral.network.codecs.encoding import count_pieces
 from decentral.network.codecs.quantization import (
@@ -56,7 +56,7 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
         if is_worth_compiling(sum(map(math.prod, shapes))):
             compile_codec(bits, device, pairs=count_pieces(machines) == 1)
         seconds = []
-        errors = ErrorFeedback() if has_feedback(bits) else None
+        errors = CodecState() if has_feedback(bits) else None
         for _ in range(TRIES):
             gradient.fill_(1.0)
             began = now(device)

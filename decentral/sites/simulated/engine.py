@@ -1,7 +1,4 @@
-"""Builds the simulated sites of a run with `over`, and the queue of their events.
-
-Only such a run loads this package, and with it sites/.
-"""
+"""The engine of a run with `over`. Only such a run loads this package."""
 
 from typing import Any
 
@@ -9,33 +6,35 @@ from decentral.algorithms.through_bucket import Alone
 from decentral.core.layout import Layout
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.experiment import Experiment
+from decentral.engines.simulator.engine import Simulator
 from decentral.sites import Bucket
 from decentral.sites.plan import RoundPlan, round_plan_of
 from decentral.sites.simulated.queue import SiteQueue
 from decentral.sites.simulated.stacked import SiteReplicas
 from decentral.topology.timing.clock import Clock
-from decentral.training.asynchronous import StackedReplicas
 from decentral.training.model.flat_model import trained_parts
 from decentral.training.optim.parameter_groups import places_of_matrices
 
 
-def replicas_of(experiment: Experiment, *parts: Any, **options: Any) -> StackedReplicas:
-    """Build the sites. `parts` and `options` are the arguments of `StackedReplicas`."""
-    return SiteReplicas(*parts, **options, plan=_round_plan(experiment), over=_bucket(experiment))
+class SiteSimulator(Simulator):
+    """A simulator whose workers are sites that exchange through a bucket."""
 
+    def event_queue(self, clock: Clock) -> EventHeap:
+        replicas = self.replica
+        assert isinstance(replicas, SiteReplicas)
+        return SiteQueue(
+            replicas.sites,
+            replicas.stores,
+            self.experiment.config.steps,
+            clock.compute_s_of,
+            clock.bucket_s,
+            replicas.lr_at,
+            clock.timeline,
+        )
 
-def queue_of(experiment: Experiment, replicas: StackedReplicas, clock: Clock) -> EventHeap:
-    """Build the queue that drives the sites in `replicas`."""
-    assert isinstance(replicas, SiteReplicas)
-    return SiteQueue(
-        replicas.sites,
-        replicas.stores,
-        experiment.config.steps,
-        clock.compute_s_of,
-        clock.bucket_s,
-        replicas.lr_at,
-        clock.timeline,
-    )
+    def _asynchronous_replicas(self, *parts: Any, **options: Any) -> SiteReplicas:
+        plan, over = _round_plan(self.experiment), _bucket(self.experiment)
+        return SiteReplicas(*parts, **options, plan=plan, over=over)
 
 
 def _round_plan(experiment: Experiment) -> RoundPlan:

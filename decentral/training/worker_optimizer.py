@@ -1,6 +1,6 @@
-"""The local optimizer of a replica, including workers that skip steps.
+"""The local optimizer of a run or a wrapped loop: with a schedule, and with skipped steps.
 
-They do so with `participation` or `pace`, and when their gradient overflows in float16.
+Workers skip steps with `participation` or `pace`, and when their gradient overflows in float16.
 Each worker must step as its own optimizer would, so from the first skipped worker or parameter on,
 parameter_steps.py takes all steps.
 """
@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -19,17 +19,19 @@ from torch.optim import Optimizer
 from decentral.config.scaling import Rescale
 from decentral.core.comm import Comm
 from decentral.core.gradient import Gradient
-from decentral.core.passes import Passes
+from decentral.core.local_optimizer import LocalOptimizer
+from decentral.core.replica import Replica
 from decentral.core.segment import Segment
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.shaped_optimizer import ShapedOptimizer
+from decentral.training.unused_by_all import UnusedByAll
 
 # The options that a schedule may change. A parameter group may also hold an optimizer's counters.
 SCHEDULED = "lr", "momentum", "betas", "weight_decay"
 
 
-class LocalOptimizer:
+class WorkerOptimizer(LocalOptimizer):
     """Computes gradients and applies a torch optimizer to the flat parameters.
 
     Args:
@@ -56,9 +58,8 @@ class LocalOptimizer:
         scaling: LossScaling | None = None,
         rescale: Rescale | None = None,
     ):
+        super().__init__(gradient, make_optimizer, counted)
         self.scaling = scaling
-        self.passes = Passes(gradient, counted)
-        self.optimizer = make_optimizer([gradient.parameters])
         self._initial_options = [
             {key: group[key] for key in SCHEDULED if key in group}
             for group in self.optimizer.param_groups
@@ -67,11 +68,40 @@ class LocalOptimizer:
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
         self.steps = ParameterSteps(self.optimizer, gradient.parameters, gradient.layout)
         self.decays_unused = True
-        self._x = gradient.parameters
+        self._unused_by_all = UnusedByAll(gradient) if gradient.reduction.finds_unused else None
         self._make_scheduler = make_scheduler
         self._rescale = rescale
         self._has_applied_new_lr = False
         self._unscaled: list[dict[str, Any]] = []  # the options that `_scale` has replaced
+
+    @property
+    def overflowed(self) -> Tensor | None:
+        return None if self.scaling is None else self.scaling.overflowed
+
+    def prepare_common_step(self, mean: Tensor, comm: Comm, step: int) -> None:
+        """Skip only the parameters that no worker has used."""
+        if self._unused_by_all is not None:
+            self._unused_by_all(mean, comm, step)
+
+    def state_dict(self) -> dict[str, Any]:
+        state = super().state_dict()
+        state["scheduler"] = self.scheduler.state_dict() if self.scheduler else None
+        if self.steps.is_separate:
+            state["parameter_steps"] = self.steps.state_dict()
+        if self.schedule_lead:
+            state["schedule_lead"] = self.schedule_lead
+        if self.scaling is not None:
+            state["loss_scaling"] = self.scaling.state_dict()
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        load_optimizer(self.optimizer, state["optimizer"])
+        self.steps.load_state_dict(state.get("parameter_steps", {}))
+        if self.scaling is not None:
+            self.scaling.load_state_dict(state["loss_scaling"])
+        if self.scheduler is not None:
+            self.scheduler.load_state_dict(state["scheduler"])
+        self.schedule_lead = state.get("schedule_lead", 0)
 
     def descend(
         self, direction: Tensor, is_gradient: bool = False, skips: Tensor | None = None
@@ -134,7 +164,6 @@ class LocalOptimizer:
             self._unscale()
 
     def step_schedule(self, segment: Segment, step: int) -> None:
-        """Advance the learning-rate schedule past `step`, also if the optimizer has skipped it."""
         if self.scheduler is None:
             return
         self._unscale()  # many schedulers compute the next rate from the current one
@@ -192,13 +221,6 @@ class LocalOptimizer:
             group.update(values)
 
     def start_step(self, step: int, comm: Comm, correction: Tensor | None) -> Callable[[], None]:
-        """Compute the gradient, and return a function that steps the workers that train in `step`.
-
-        Args:
-            step: The step whose batch is used.
-            comm: Counts the computation for the simulated clock.
-            correction: A term to add to the gradient, [..., D].
-        """
         skips = None if self.passes.weights is None else self.passes.weights == 0
         if skips is not None and self._x.dim() == 1:
             if skips:
@@ -228,6 +250,11 @@ class LocalOptimizer:
         """Give the optimizer a state without a step, because joining workers average the states."""
         if self.passes.gradient.reduction.finds_unused:  # otherwise it is a user's own optimizer
             self._step_without(self._no_parameters(), np.ones(1, dtype=bool), is_gradient=True)
+
+
+def steps_of(replica: Replica) -> ParameterSteps:
+    """Return the step counts of a replica that has a `WorkerOptimizer`."""
+    return cast(WorkerOptimizer, replica.local_optimizer).steps
 
 
 def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
