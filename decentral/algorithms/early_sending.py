@@ -98,7 +98,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     """Return the setting that delays messages after any warm-up, for any model and network."""
     ray, message = config.ray, early_message(algorithm.rule)
     sends_models = message == "model"
-    optimizers = [each.name for each in config.optimizer.each.values() if sends_models]
+    has_own_optimizer = any(each.is_own for each in config.optimizer.each.values())
     clips_own = config.gradient.clip_before_average or message != "gradient"
     clips_whole = config.gradient.clip_norm and clips_own and algorithm.ddp_warmup is None
     whole = sends_models and " and ".join(needs_whole_parameters(config.optimizer).values())
@@ -113,7 +113,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "norm_test needs the whole gradient": config.norm_test,
         "consensus control needs the whole gradient": watches_gradient,
         "algorithm.clip_changes compares whole models": algorithm.clip_changes,
-        "a custom optimizer takes its step in one call": any(":" in name for name in optimizers),
+        "a custom optimizer takes its step in one call": sends_models and has_own_optimizer,
         f"{whole} needs whole parameters": whole,
         "weighting=samples scales whole models": config.weighting == "samples",
         "workers may skip steps": config.participation < 1 or config.pace == "by_speed",

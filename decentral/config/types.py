@@ -153,6 +153,11 @@ class Component(Choice):
     name: str
     """The name of the component. Its options go in the same section."""
 
+    @property
+    def is_own(self) -> bool:
+        """Whether `name` selects the user's own code, as `module:function`, and no built-in."""
+        return ":" in self.name
+
 
 # A name alone is a component without options.
 Named = Annotated[

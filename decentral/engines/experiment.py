@@ -436,7 +436,7 @@ def _with_dtype_of(task: Task, config: Config) -> Config:
     """
     is_open = "dtype" not in config.model_fields_set and config.gradient.autocast is None
     dtypes = {p.dtype for p in task.model.parameters() if p.requires_grad}
-    if is_open and ":" in config.task.name and dtypes == {torch.float64}:
+    if is_open and config.task.is_own and dtypes == {torch.float64}:
         return config.model_copy(update={"dtype": "float64"})
     return config
 
@@ -461,7 +461,7 @@ def _task_to_train(
     Its model is uncompiled, and includes the loss's trained parameters.
     """
     task, shard = given, split.shards[0]
-    if ":" in config.task.name:
+    if config.task.is_own:
         task = with_own_functions(task, shard, config)
     if is_compiled(task.model):
         task = copy.copy(task)
@@ -496,7 +496,7 @@ def _with_sizes(config: Config, workers: int) -> tuple[Config, tuple[Task, Split
 
 def _check_own_rule(config: Config, algorithm: Algorithm) -> None:
     is_stacked = config.engine == "sim" and config.workers > 1
-    if is_stacked and ":" in config.algorithm.name and not algorithm.rule.asynchronous:
+    if is_stacked and config.algorithm.is_own and not algorithm.rule.asynchronous:
         require_independent_workers(algorithm)
 
 
@@ -539,7 +539,7 @@ def build(
     faults = Faults(config.faults, config.seed, config.workers)
     optimizers = factories(config.optimizer)
     # Building the task may take long, so it follows the checks, unless they need its size.
-    may_have_loader = ":" in config.task.name and not config.task.has_batch_size
+    may_have_loader = config.task.is_own and not config.task.has_batch_size
     needs_sizes = lacks_epoch(config) or (may_have_loader and processes_of(config) > 1)
     if needs_sizes and task_and_split is None:
         config, task_and_split = _with_sizes(config, initial_workers)
@@ -552,7 +552,7 @@ def build(
         optimizers = factories(scaled.optimizer)
     make_scheduler = _scheduler_of(scaled)
     # A user's schedule may depend on the parameter groups, and so on the model.
-    has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name
+    has_own_schedule = config.lr_schedule is not None and config.lr_schedule.is_own
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
@@ -596,7 +596,7 @@ def build(
         return {"model": model_fingerprint(task), "data": data}
 
     variables, settings = {}, {}
-    if ":" in config.task.name and task.check_data is not False:
+    if config.task.is_own and task.check_data is not False:
         variables = variables_fingerprint(task)
         settings = variables | attributes_fingerprint(task)
     return Experiment(

@@ -23,7 +23,7 @@ def step_seconds(experiment: Experiment, model: FlatModel, gradient: ModuleGradi
     place of x, so that no copy of x exists beside its state.
     """
     evaluations = experiment.algorithm.rule.evaluations
-    is_custom = any(":" in each.name for each in experiment.config.optimizer.each.values())
+    is_custom = any(each.is_own for each in experiment.config.optimizer.each.values())
     gradient.value.zero_()
 
     def run_passes(step: int) -> None:

@@ -434,7 +434,7 @@ def _data_hashes(points: Sequence[Point]) -> dict[str, str | None]:
 
     The results need this to tell an option of the model from one of the data. One seed suffices.
     """
-    own = [point for point in points if ":" in point.config.task.name]
+    own = [point for point in points if point.config.task.is_own]
     if len({p.method for p in points}) > 1 or len({repr(p.config.task.options) for p in own}) < 2:
         return {}
     known: dict[str, str | None] = {}

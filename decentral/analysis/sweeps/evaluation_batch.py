@@ -34,7 +34,7 @@ def batches_matter(configs: Sequence[Config]) -> bool | None:
     largest = max(map(batch_size_of, configs))
     smallest: dict[str, Config] = {}
     for config in sorted(configs, key=batch_size_of):
-        if ":" in config.task.name:
+        if config.task.is_own:
             smallest.setdefault(repr((config.task.name, config.task.options)), config)
     result = False
     for config in smallest.values():
@@ -68,4 +68,4 @@ def shared_batch_size(
 
 def _differ_in_batches(configs: Sequence[Config]) -> bool:
     """Return whether a user's task has several batch sizes. No built-in loss depends on them."""
-    return len({batch_size_of(config) for config in configs if ":" in config.task.name}) > 1
+    return len({batch_size_of(config) for config in configs if config.task.is_own}) > 1

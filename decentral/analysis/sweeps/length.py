@@ -26,7 +26,7 @@ def counted_in_steps(config: Config) -> Config:
 def loader_batch_size(config: Config) -> int | None:
     """Return the batch size of a user's task if `config` sets none. This may build the task."""
     task = config.task
-    if task.has_batch_size or ":" not in task.name or task.sampling == "full":
+    if task.has_batch_size or not task.is_own or task.sampling == "full":
         return None
     return _sizes(config)[0]
 

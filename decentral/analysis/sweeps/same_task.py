@@ -41,7 +41,7 @@ def fingerprint_of(experiment: Experiment) -> Fingerprint:
 def driver_task(experiment: Experiment) -> DriverTask | None:
     """Describe a user's task for `verify`. Return None if there is nothing to compare."""
     config = experiment.config
-    if ":" not in config.task.name or experiment.task.check_data is False:
+    if not config.task.is_own or experiment.task.check_data is False:
         return None
     fingerprint = fingerprint_of(experiment)
     # A second build shows which parts are random, and so cannot be compared.

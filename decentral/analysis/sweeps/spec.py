@@ -803,7 +803,7 @@ def _check_step_times(points: Sequence[Point], compare: CompareConfig) -> None:
 
 def _has_validation(config: Config) -> bool:
     """Return whether a run has a validation set. This may build a user's task."""
-    if config.task.validation is not None or ":" not in config.task.name:
+    if config.task.validation is not None or not config.task.is_own:
         return config.task.validation is not None
     return build_task(config.task, config.workers, config.seed).validation is not None
 

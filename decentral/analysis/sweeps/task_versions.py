@@ -71,7 +71,7 @@ def verify(points: Sequence[Point], kept: Mapping[str, Path], directory: Path) -
         stored = _VERSIONS.validate_json(file.read())
     by_task = defaultdict(list)
     for point in points:
-        if ":" in point.config.task.name:
+        if point.config.task.is_own:
             by_task[task_key(point.config)].append(point)
     versions = []
     for members in by_task.values():

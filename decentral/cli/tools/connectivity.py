@@ -112,11 +112,11 @@ def connectivity(
     configs = [load(directory / "config.yaml") for directory in directories]
     unused: dict[str, Any] = {"engine": "sim", "sim": None}
     for key, part in configs[0].optimizer.each.items():
-        if ":" in part.name:  # nothing is trained, so do not import it
+        if part.is_own:  # nothing is trained, so do not import it
             kept = configs[0].optimizer.train_loss_module if key == "optimizer" else None
             unused[key] = {"name": "sgd", "lr": 0.1, "train_loss_module": kept}
             unused[key]["params"] = getattr(part, "params", None)
-    if configs[0].lr_schedule is not None and ":" in configs[0].lr_schedule.name:
+    if configs[0].lr_schedule is not None and configs[0].lr_schedule.is_own:
         unused["lr_schedule"] = None
     experiment = prepare(load(configs[0], unused))
     task = experiment.task

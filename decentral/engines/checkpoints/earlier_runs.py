@@ -112,7 +112,7 @@ def _paths_of_run(directory: Path) -> list[Path]:
     others = {name for name, logger in ID_FILES.items() if logger not in loggers}
     if not config.record.timeline:
         others.add("timeline.json")
-    if ":" not in config.task.name:
+    if not config.task.is_own:
         others.update([task_file.NAME, frozen_file.NAME])
     if (directory / run_directory.CODE).exists() or not own_code.functions(config):
         others.add(code_copies.FOLDER)

@@ -64,7 +64,7 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
     summary = run_directory.read_summary(directory)
     derived: dict[str, Any] = {}  # keys that decentral has set in `before`
     derived |= clipping.inherited(config, before.gradient.clip_before_average)
-    if ":" in config.task.name and before.task.has_batch_size and not config.task.has_batch_size:
+    if config.task.is_own and before.task.has_batch_size and not config.task.has_batch_size:
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
     if period_of(config) == EPOCH:
         derived["steps_per_epoch"] = before.steps_per_epoch

@@ -322,7 +322,7 @@ def with_first_defaults(config: Config, release: tuple[int, int] | None) -> Conf
     changes = earlier_links(config) if release < (0, 15) else {}
     if release < (0, 16):
         changes |= null_options(config)
-        if ":" in config.task.name and config.optimizer.train_loss_module is None:
+        if config.task.is_own and config.optimizer.train_loss_module is None:
             changes["optimizer.train_loss_module"] = True
     config = with_implied_options(with_earlier_defaults(config, release))
     return load(config, changes) if changes else config

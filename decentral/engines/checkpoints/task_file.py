@@ -41,7 +41,7 @@ LOADER_BATCH_SIZE = "loader_batch_size"
 def content(experiment: Experiment) -> bytes | None:
     """Return the content of the file, or None for a built-in task."""
     config = experiment.config
-    if ":" not in config.task.name:
+    if not config.task.is_own:
         return None
     model, data = experiment.fingerprints()["model"], experiment.fingerprints()["data"]
     # A checkpoint replaces the trained parameters.
@@ -75,7 +75,7 @@ def loader_batch_size(directory: Path) -> int | None:
 
 def unchecked(experiment: Experiment) -> str:
     """Return what the fingerprint of a user's task cannot cover, or "" if it covers everything."""
-    is_own = ":" in experiment.config.task.name
+    is_own = experiment.config.task.is_own
     return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
@@ -135,7 +135,7 @@ def _check_unchanged(
         other_numbers = differences(variables, experiment.variables)
         names = differences(model | data, found["model"] | found["data"])
     except FileNotFoundError:
-        if ":" in experiment.config.task.name:
+        if experiment.config.task.is_own:
             warn(f"cannot verify that the task is unchanged, because the run has no {NAME}")
         return
     except OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError:

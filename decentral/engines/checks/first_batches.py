@@ -34,7 +34,7 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
     Workers whose batches cannot be read, or who may need equal batches, are left out.
     """
     config, data = experiment.config, experiment.task.train
-    if ":" not in config.task.name or in_memory(data) or config.task.sampling == "full":
+    if not config.task.is_own or in_memory(data) or config.task.sampling == "full":
         return []
     if experiment.task.check_data is False or experiment.task.shards is not None:
         return []  # the user has chosen each worker's data
