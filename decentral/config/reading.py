@@ -1,6 +1,6 @@
 """Reads, overrides, validates and writes configs. Start at `load`.
 
-The options of a task, a topology or a method are validated later, when experiment.py builds them.
+The options of a task, a topology or a method are validated later, when resolving.py builds them.
 """
 
 import os

@@ -1,8 +1,9 @@
 """Executes a run. runner.py has the entry points of `decentral run`.
 
-experiment.py builds the task, the method and the graph from a config, data/ assigns the samples,
-and preflight.py and checks/ try the task. loop/ then drives the coordinator/, which gives segments
-of steps to an `Engine` (engine.py): cluster/, with Ray actors, or simulator/, in one process.
+resolving.py builds the task, the method and the graph from a config, and experiment.py prepares
+them for training. data/ assigns the samples, and preflight.py and checks/ try the task. loop/ then
+drives the coordinator/, which gives segments of steps to an `Engine` (engine.py): cluster/, with
+Ray actors, or simulator/, in one process.
 checkpoints/, evaluation/ and clock/ serve both engines. launcher/ runs the user's own loop on the
 processes of cluster/.
 """

@@ -1,74 +1,54 @@
 """Builds the components of a run from its config.
 
 The driver builds and validates them before anything starts. On Ray, each worker then builds its own
-copy.
+copy. resolving.py determines the final config, and this module prepares the task for training.
 """
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cache, cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentral.algorithms import Algorithm
-from decentral.algorithms.independence import require_independent_workers
 from decentral.algorithms.selection import (
-    choose_algorithm,
-    choose_topology,
-    outer_defaults,
     participation_of,
     topology_of_members,
 )
-from decentral.algorithms.through_bucket import through_bucket
 from decentral.algorithms.validation import (
     check_learning_rates,
-    check_method,
-    check_optimizers,
-    config_errors,
-    engine_errors,
     hook_errors,
     refuse,
-    simulated_site_errors,
     task_errors,
 )
-from decentral.config.defaults import with_options
-from decentral.config.epochs import lacks_epoch, period_of, steps_for_samples, with_samples
-from decentral.config.scaling import rescale_of, scaled_for
+from decentral.config.scaling import rescale_of
 from decentral.config.schema import Config
-from decentral.config.types import EPOCH
-from decentral.config.user_code import check_flags
 from decentral.core.comm import Comm, accumulation_dtype
 from decentral.core.keys import Keys
 from decentral.core.layout import Layout
 from decentral.core.mixing import Mixing
 from decentral.core.synchronous import SynchronousReplica
 from decentral.core.weighting import Participation, Weighting
-from decentral.engines.clock.options import clock_options
-from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.evaluation_data import EvaluationData
-from decentral.engines.data.training_data import Split, TrainingData
+from decentral.engines.data.training_data import TrainingData
+from decentral.engines.resolving import Resolved, has_own_schedule, resolve
 from decentral.engines.trial import EvaluationPlan, Trial
 from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.snapshot import DataSnapshot
-from decentral.network.faults import Faults
-from decentral.network.matchings import Matchings
 from decentral.records.run_directory import EMA
 from decentral.tasks import (
     Reader,
     Sampler,
     Task,
-    narrowed,
 )
-from decentral.tasks.build import build_task, split_data
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.checks.settings import attributes_fingerprint, variables_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.data import in_memory
-from decentral.tasks.task import OWN_FUNCTIONS, functions_of, loaders_of, model_and_loss, order_of
+from decentral.tasks.task import OWN_FUNCTIONS, functions_of, loaders_of, model_and_loss
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -86,9 +66,7 @@ from decentral.training.model.module_copies import (
 )
 from decentral.training.model.own_functions import with_own_functions
 from decentral.training.model.shared_memory import check_shared_memory
-from decentral.training.optim.elastic_schedule import with_fitted_schedule
-from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule, schedule_defaults
-from decentral.training.optim.optimizers import MakeOptimizer, factories
+from decentral.training.optim.optimizers import MakeOptimizer
 from decentral.training.optim.output_layers import output_layer_warnings
 from decentral.training.optim.parameter_groups import for_model
 from decentral.training.recovery import Repair
@@ -96,22 +74,18 @@ from decentral.training.step_hooks import StepHooks, with_hooks
 from decentral.training.step_sender import StepSender
 from decentral.training.worker_optimizer import WorkerOptimizer
 
-DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_LARGE_PARAMETERS = 10**7
 MIN_SKETCHED_PARAMETERS = 2**16
 MAX_READER_WAIT_S = 20.0  # in the simulator, for a reader that makes no progress
 
 
 @dataclass(frozen=True)
-class Experiment:
+class Experiment(Resolved):
     """The components of a run. Use `dataclasses.replace` to derive another experiment.
 
     Attributes:
-        matchings: The pairs of workers that meet in an asynchronous method.
-        given: The task with the user's own model and loss. `task` may have copies of them.
+        task: The task that the workers train. It may have copies of the `given` model and loss.
         paused: The names of the parameters that are frozen at the start, and train later.
-        split: The workers' shards and the validation samples. `data` adapts it to the members.
-        clock: The keyword arguments of the run's `Clock`. Empty on workers.
         unread_data: The state of the data sets before any trial read. Training starts from it.
         was_compiled: Whether the user has compiled the model. `task` has the plain model.
         has_common_data: Whether an index names the same sample here and in the driver.
@@ -119,33 +93,21 @@ class Experiment:
         settings: The `variables`, and the floats that the layers and the loss hold.
         fingerprints: Returns summaries of the task's `model` and `data`. The first call computes
             them, and must precede training.
-        initial_workers: The number of workers with which the run begins, or has begun if it is
-            resumed. An elastic run is planned like a fixed run of this size.
         trial: The result of trying the task, or None before that.
         is_resumed: Whether the run continues from a checkpoint.
         stored_directions: The directions of the metrics with which a resumed run has begun.
         restored_tensors: The frozen tensors that a resume has replaced in `task`, by name.
     """
 
-    config: Config
-    algorithm: Algorithm
-    topology: Topology | None
-    faults: Faults
-    matchings: Matchings | None
     task: Task
-    given: Task
     paused: frozenset[str]
-    split: Split
     make_optimizer: MakeOptimizer
-    make_scheduler: MakeScheduler | None
-    clock: dict[str, Any]
     unread_data: DataSnapshot
     was_compiled: bool
     has_common_data: bool
     fingerprints: Callable[[], dict[str, Fingerprint]]
     variables: Fingerprint
     settings: Fingerprint
-    initial_workers: int
     trial: Trial | None = None
     is_resumed: bool = False
     stored_directions: Mapping[str, bool] = field(default_factory=dict)
@@ -224,20 +186,6 @@ class Experiment:
     def evaluation_data(self) -> EvaluationData:
         """The samples on which models are evaluated."""
         return EvaluationData(self.data, self.is_large)
-
-    @property
-    def scaled_config(self) -> Config:
-        """The config with the options that the optimizer has for the `initial_workers`."""
-        return scaled_for(self.config, self.initial_workers)
-
-    @property
-    def dtype(self) -> torch.dtype:
-        return DTYPES[self.config.dtype]
-
-    @property
-    def epoch_steps(self) -> int | None:
-        """The number of steps of an epoch, or None if it is unknown."""
-        return _epoch_steps(self.config, self.split, self.initial_workers)
 
     @property
     def queues(self) -> tuple[str, ...]:
@@ -415,52 +363,13 @@ class Experiment:
         return self.algorithm.mixing(topology or self.topology, self.faults, members)
 
 
-def split_task(config: Config) -> tuple[Config, Task, Split]:
-    """Build the task. Return the config with its loader's batch size, the task and its split."""
-    task = build_task(config.task, config.workers, config.seed)
-    config = _with_dtype_of(task, config)
-    task = narrowed(task, accumulation_dtype(DTYPES[config.dtype]))
-    config = with_batch_size(config, task)
-    shards, validation = split_data(task, config.task, config.workers, config.seed)
-    samples = sum(map(len, shards))
-    if (order := order_of(task)) is not None:
-        processes = processes_of(config) if loaders_of(task)["train"].batch_size is None else 1
-        samples = int(order.mean_batches(config.epochs or 1) * config.task.batch_size) // processes
-    return config, task, Split(shards, validation, samples)
-
-
-def _with_dtype_of(task: Task, config: Config) -> Config:
-    """Return `config` with the dtype float64 if it sets none, and the user's model has that one.
-
-    Built-in tasks follow the config. A model of 16 bits trains in float32, which is more accurate.
-    """
-    is_open = "dtype" not in config.model_fields_set and config.gradient.autocast is None
-    dtypes = {p.dtype for p in task.model.parameters() if p.requires_grad}
-    if is_open and config.task.is_own and dtypes == {torch.float64}:
-        return config.model_copy(update={"dtype": "float64"})
-    return config
-
-
-def with_defaults(config: Config, workers: int) -> Config:
-    """Add the defaults of config/defaults.py to `config`, for a run that begins with `workers`."""
-    config = with_options(config, "algorithm", outer_defaults(config, workers))
-    if (schedule := config.lr_schedule) is None:
-        return config
-    return with_options(config, "lr_schedule", schedule_defaults(schedule.name, schedule.options))
-
-
-def _epoch_steps(config: Config, split: Split, workers: int) -> int | None:
-    return config.steps_per_epoch or steps_for_samples(config, split.samples, workers)
-
-
-def _task_to_train(
-    given: Task, split: Split, config: Config, workers: int
-) -> tuple[Task, frozenset[str]]:
-    """Return the task that `workers` train, and the names of the parameters that start frozen.
+def _task_to_train(resolved: Resolved) -> tuple[Task, frozenset[str]]:
+    """Return the task that workers train, and the names of the parameters that start frozen.
 
     Its model is uncompiled, and includes the loss's trained parameters.
     """
-    task, shard = given, split.shards[0]
+    config, shard = resolved.config, resolved.split.shards[0]
+    task = given = resolved.given
     if config.task.is_own:
         task = with_own_functions(task, shard, config)
     if is_compiled(task.model):
@@ -470,34 +379,11 @@ def _task_to_train(
         task.model = unwrap_(copy_module(original(task.model), tensors))
     paused: set[str] = set()
     if task.hooks:
-        epoch_steps = _epoch_steps(config, split, workers)
-        task, paused = with_hooks(task, given, config.steps, epoch_steps, DTYPES[config.dtype])
+        task, paused = with_hooks(task, given, config.steps, resolved.epoch_steps, resolved.dtype)
     if config.optimizer.train_loss_module is not False:
         task = with_trained_loss(task, shard, config)
     prefix = "" if model_and_loss(task.model)[1] is not None else "model."
     return task, frozenset(name for name in trained_parts(task.model) if prefix + name in paused)
-
-
-def _scheduler_of(config: Config) -> MakeScheduler | None:
-    if (schedule := config.lr_schedule) is None:
-        return None
-    return lr_schedule(
-        schedule.name, schedule.options, config.steps, config.steps_per_epoch, config.optimizer.lrs
-    )
-
-
-def _with_sizes(config: Config, workers: int) -> tuple[Config, tuple[Task, Split]]:
-    """Build the task. Return `config` with its batch size, and in steps for `workers` workers."""
-    config, task, split = split_task(config)
-    if lacks_epoch(config):
-        config = with_fitted_schedule(with_samples(config, split.samples, workers), workers)
-    return config, (task, split)
-
-
-def _check_own_rule(config: Config, algorithm: Algorithm) -> None:
-    is_stacked = config.engine == "sim" and config.workers > 1
-    if is_stacked and config.algorithm.is_own and not algorithm.rule.asynchronous:
-        require_independent_workers(algorithm)
 
 
 def build(
@@ -521,74 +407,27 @@ def build(
     Raises:
         UserError: If a component is invalid, or components are incompatible. It names the key.
     """
-    refuse(engine_errors(config))
-    initial_workers = config.workers if count_workers is None else count_workers(config)
-    task_and_split = None
-    if period_of(config) == EPOCH:
-        config, task_and_split = _with_sizes(config, initial_workers)
-    algorithm = choose_algorithm(config)
-    if check:
-        check_method(config, algorithm)
-    if check and not resumes:
-        check_flags(config)
-        _check_own_rule(config, algorithm)
-    if config.over is not None:
-        refuse(simulated_site_errors(config, algorithm))
-        algorithm = through_bucket(algorithm)
-    topology = topology or choose_topology(config, algorithm)
-    faults = Faults(config.faults, config.seed, config.workers)
-    optimizers = factories(config.optimizer)
-    # Building the task may take long, so it follows the checks, unless they need its size.
-    may_have_loader = config.task.is_own and not config.task.has_batch_size
-    needs_sizes = lacks_epoch(config) or (may_have_loader and processes_of(config) > 1)
-    if needs_sizes and task_and_split is None:
-        config, task_and_split = _with_sizes(config, initial_workers)
-    has_open_options = bool(outer_defaults(config, initial_workers))
-    config = with_defaults(config, initial_workers)
-    if has_open_options and config.over is None:  # only now are the steps and workers known
-        algorithm = choose_algorithm(config)
-    scaled = scaled_for(config, initial_workers)
-    if scaled.optimizer != config.optimizer:
-        optimizers = factories(scaled.optimizer)
-    make_scheduler = _scheduler_of(scaled)
-    # A user's schedule may depend on the parameter groups, and so on the model.
-    has_own_schedule = config.lr_schedule is not None and config.lr_schedule.is_own
-    clock = {}
-    if check:
-        refuse(config_errors(config, algorithm, topology))
-        check_optimizers(config, algorithm, optimizers)
-        clock = clock_options(config, topology, algorithm, resumes)
-        if make_scheduler is not None and not has_own_schedule:
-            check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
+    resolved = resolve(config, topology, count_workers, check, resumes)
+    config, given, algorithm = resolved.config, resolved.given, resolved.algorithm
+    shard = resolved.split.shards[0]
 
-    if task_and_split is None:
-        config, task, split = split_task(config)
-    else:
-        task, split = task_and_split
-    unread_data = task.data_snapshot()
-    was_compiled = is_compiled(task.model)
+    unread_data = given.data_snapshot()
+    was_compiled = is_compiled(given.model)
     if check:
-        check_shared_memory(task, split.shards[0], config)
-    given = task
-    task, paused = _task_to_train(given, split, config, initial_workers)
+        check_shared_memory(given, shard, config)
+    task, paused = _task_to_train(resolved)
     if check:
         refuse(task_errors(config, task))
         refuse(hook_errors(task, algorithm))
     if check and not resumes:
         check_loss_layers(task, config)
-    make_optimizer = for_model(optimizers, scaled.optimizer, task.model)
-    if check:
-        if make_scheduler is not None and has_own_schedule:
-            check_learning_rates(make_scheduler, make_optimizer, config.steps, algorithm)
-        if found := output_layer_warnings(task, split.shards[0], config):
-            task = copy.copy(task)
-            task.warnings = [*task.warnings, *found]
 
-    matchings = None
-    if isinstance(algorithm.rule, AsynchronousRule) and config.over is None:
-        assert topology is not None, "asynchronous methods require a topology"
-        matchings = Matchings(topology.graphs[0], config.seed)
-        algorithm = replace(algorithm, rule=algorithm.rule.prepared(matchings))
+    make_optimizer = for_model(resolved.optimizers, resolved.scaled_config.optimizer, task.model)
+    if check and resolved.make_scheduler is not None and has_own_schedule(config):
+        check_learning_rates(resolved.make_scheduler, make_optimizer, config.steps, algorithm)
+    if check and (found := output_layer_warnings(task, shard, config)):
+        task = copy.copy(task)
+        task.warnings = [*task.warnings, *found]
 
     @cache
     def fingerprints() -> dict[str, Fingerprint]:
@@ -600,23 +439,14 @@ def build(
         variables = variables_fingerprint(task)
         settings = variables | attributes_fingerprint(task)
     return Experiment(
-        config,
-        algorithm,
-        topology,
-        faults,
-        matchings,
-        task,
-        given,
-        paused,
-        split,
-        make_optimizer,
-        make_scheduler,
-        clock,
-        unread_data,
-        was_compiled,
+        **vars(resolved),
+        task=task,
+        paused=paused,
+        make_optimizer=make_optimizer,
+        unread_data=unread_data,
+        was_compiled=was_compiled,
         has_common_data=task.check_data is not False,
         fingerprints=fingerprints,
         variables=variables,
         settings=settings,
-        initial_workers=initial_workers,
     )

@@ -21,7 +21,7 @@ from decentral.config.storing import to_json
 from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.core.schedules import Never
 from decentral.engines.checkpoints import checkpoint_writer
-from decentral.engines.experiment import with_defaults
+from decentral.engines.resolving import with_defaults
 from decentral.errors import RunError, UserError
 from decentral.training.optim import schedule_preview
 from tests.helpers.runs import Diary, crash

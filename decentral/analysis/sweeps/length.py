@@ -5,7 +5,7 @@ from typing import Any
 from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.engines.experiment import split_task
+from decentral.engines.resolving import split_task
 from decentral.training.optim.lr_schedules import stretch_options
 
 # The batch size and the samples of each task, because a sweep has many runs of each.

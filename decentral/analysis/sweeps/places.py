@@ -33,7 +33,7 @@ from decentral.config.schema import Config
 from decentral.config.storing import options_of, to_json
 from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER, Checkpoints
 from decentral.engines.clock.options import describes_network
-from decentral.engines.experiment import with_defaults
+from decentral.engines.resolving import with_defaults
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget

@@ -41,7 +41,8 @@ from decentral.core.data_order import DataOrder
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
-from decentral.engines.experiment import Experiment, build, split_task
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.resolving import split_task
 from decentral.errors import UserError
 from decentral.records import data_files, run_directory
 from decentral.tasks.task import WithLoss, order_of

@@ -5,7 +5,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from decentral.engines.experiment import DTYPES, Experiment
+from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.network.averaging import error_feedback
 from decentral.network.codecs.quantization import has_feedback
@@ -25,7 +25,7 @@ def check_memory(experiment: Experiment) -> None:
     """
     config = experiment.config
     replicas = config.workers if config.engine == "sim" else 1
-    models = replicas * experiment.parameters * DTYPES[config.dtype].itemsize
+    models = replicas * experiment.parameters * experiment.dtype.itemsize
     sample = sum(t.numel() * t.element_size() for t in tensors_in(experiment.task.train[0]))
     needs = {
         "workers": 2 * models,
@@ -67,7 +67,7 @@ def _error_copies(experiment: Experiment) -> float:
     has_means = algorithm.rule.averages_gradients or algorithm.averaging_pattern.period
     if bits is None or not has_feedback(bits) or not has_means or algorithm.overlap:
         return 0
-    return error_feedback.DTYPE.itemsize / DTYPES[experiment.config.dtype].itemsize
+    return error_feedback.DTYPE.itemsize / experiment.dtype.itemsize
 
 
 def _optimizer_copies(experiment: Experiment) -> float:

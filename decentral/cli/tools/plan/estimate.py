@@ -23,7 +23,8 @@ from decentral.core.events import Event, all_reduce_bytes
 from decentral.engines.clock.backward import early_sending
 from decentral.engines.clock.event_queue import EventQueue
 from decentral.engines.coordinator.simulated_time import tensor_bytes_of
-from decentral.engines.experiment import DTYPES, Experiment, build
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.resolving import DTYPES
 from decentral.network.matchings import Matchings, rounds
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta

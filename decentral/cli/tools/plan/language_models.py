@@ -21,7 +21,7 @@ from decentral.cli.tools.plan.quality import Reported, reported
 from decentral.cli.tools.plan.traffic import events_of
 from decentral.cli.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
 from decentral.engines.clock.backward import BACKWARD
-from decentral.engines.experiment import DTYPES
+from decentral.engines.resolving import DTYPES
 from decentral.network.averaging import error_feedback
 from decentral.network.codecs.encoding import count_pieces
 from decentral.network.codecs.quantization import Bits, Quantizer, has_feedback

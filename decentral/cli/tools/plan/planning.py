@@ -39,7 +39,8 @@ from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, TIME_
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import find_files, load, override, to_yaml
 from decentral.config.schema import Config
-from decentral.engines.experiment import DTYPES, Experiment, build
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.resolving import DTYPES
 from decentral.errors import UserError
 from decentral.topology import Topology
 from decentral.training.model.flat_model import trained_parts

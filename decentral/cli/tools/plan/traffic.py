@@ -11,7 +11,8 @@ from decentral.config.reading import load
 from decentral.core.events import Event
 from decentral.core.method import next_segment
 from decentral.core.synchronous import SynchronousReplica
-from decentral.engines.experiment import DTYPES, Experiment, build
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.resolving import DTYPES
 from decentral.engines.simulator.engine import Simulator
 from decentral.tasks import Task
 from decentral.utils.generators import forked_generators
