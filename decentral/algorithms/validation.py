@@ -76,39 +76,9 @@ def method_errors(
     With `in_wrap`, the messages name arguments of `decentral.wrap` instead of config keys.
     """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
-    gossips, options = algorithm.needs_topology, config.algorithm.options
+    gossips = algorithm.needs_topology
 
-    if "gossip_period" in options and rule.has_schedule:
-        yield (
-            f"algorithm.gossip_period: {name} exchanges every algorithm.period steps; set that"
-            " instead"
-        )
-    if algorithm.gossip_period > 1 and (not gossips or rule.asynchronous or rule.every_step):
-        yield f"algorithm.gossip_period: {name} must exchange at every step; remove it"
-
-    if schedule.groups is not None and schedule.groups > config.workers:
-        key = "algorithm.schedule.groups" if "schedule" in options else "algorithm.groups"
-        yield f"{key}: must be at most workers, which is {config.workers}; got {schedule.groups}"
-    if schedule.groups is not None and rule.asynchronous:
-        yield f"algorithm.schedule: {name} has no groups; use the schedule every"
-    if schedule.needs_plain_average and not (gossips and rule.plain_average):
-        yield (
-            f"algorithm.schedule: consensus control does not work with {name}; use it with"
-            " gossip_sgd"
-        )
-    no_average = f"algorithm.schedule: {name} takes no global averages, because"
-    if schedule.averages and rule.mixing_momentum is not None:
-        yield (
-            f"{no_average} its momentum could drive workers apart after one; remove the schedule"
-        )
-    if schedule.averages and (rule.averages_gradients or (rule.evaluations and not gossips)):
-        yield f"{no_average} all workers exchange at every step; remove the schedule"
-    if schedule.averages and rule.has_schedule:
-        yield f"{no_average} it defines its own period; remove the schedule"
-
-    if "schedule" in options and rule.keeps_schedule:
-        yield f"algorithm.schedule: {name} works only with its own schedule; remove it"
-
+    yield from _schedule_errors(config, algorithm)
     if algorithm.outer is not None and not rule.plain_average:
         yield f"algorithm.outer: {name} takes no outer optimizer; use gossip_sgd or local_sgd"
     if algorithm.outer is not None and not schedule.averages:
@@ -121,7 +91,7 @@ def method_errors(
     yield from _sending_errors(algorithm)
     if algorithm.ddp_warmup is not None:
         for is_chosen, what in (
-            ("schedule" in options, "another schedule"),
+            ("schedule" in config.algorithm.options, "another schedule"),
             (algorithm.outer is not None, "an outer optimizer"),
             (config.pace == "by_speed", "pace=by_speed"),
         ):
@@ -151,6 +121,42 @@ def method_errors(
     if gossips and config.topology is None:
         topology = 'topology="ring" or another' if in_wrap else "topology.name or topology.file"
         yield f"topology: {name} needs a topology; set {topology}"
+
+
+def _schedule_errors(config: Config | Choices, algorithm: Algorithm) -> Iterator[str]:
+    """Yield an error for each conflict between the method and the steps at which it averages."""
+    name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
+    gossips, options = algorithm.needs_topology, config.algorithm.options
+
+    if "gossip_period" in options and rule.has_schedule:
+        yield (
+            f"algorithm.gossip_period: {name} exchanges every algorithm.period steps; set that"
+            " instead"
+        )
+    if algorithm.gossip_period > 1 and (not gossips or rule.asynchronous or rule.every_step):
+        yield f"algorithm.gossip_period: {name} must exchange at every step; remove it"
+
+    if schedule.groups is not None and schedule.groups > config.workers:
+        key = "algorithm.schedule.groups" if "schedule" in options else "algorithm.groups"
+        yield f"{key}: must be at most workers, which is {config.workers}; got {schedule.groups}"
+    if schedule.groups is not None and rule.asynchronous:
+        yield f"algorithm.schedule: {name} has no groups; use the schedule every"
+    if schedule.needs_plain_average and not (gossips and rule.plain_average):
+        yield (
+            f"algorithm.schedule: consensus control does not work with {name}; use it with"
+            " gossip_sgd"
+        )
+    no_average = f"algorithm.schedule: {name} takes no global averages, because"
+    if schedule.averages and rule.mixing_momentum is not None:
+        yield (
+            f"{no_average} its momentum could drive workers apart after one; remove the schedule"
+        )
+    if schedule.averages and (rule.averages_gradients or (rule.evaluations and not gossips)):
+        yield f"{no_average} all workers exchange at every step; remove the schedule"
+    if schedule.averages and rule.has_schedule:
+        yield f"{no_average} it defines its own period; remove the schedule"
+    if "schedule" in options and rule.keeps_schedule:
+        yield f"algorithm.schedule: {name} works only with its own schedule; remove it"
 
 
 def _how_to_compress(algorithm: Algorithm) -> str:
@@ -244,45 +250,78 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
 
 def config_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
     """Yield conflicts between the sections of a config, the method and its topology."""
-    name, rule = algorithm.name, algorithm.rule
-    gradient, norm_test, diagnostics = config.gradient, config.norm_test, config.diagnostics
-
     if config.task.sampling == "full":
-        for key, is_chosen in (
-            ("task.batch_size", config.task.has_batch_size),
-            ("norm_test", norm_test is not None),
-            ("gradient.accumulate", gradient.accumulate > 1),
-            ("ray.processes_per_worker", config.ray.processes_per_worker > 1),
-        ):
-            if is_chosen:
-                yield (
-                    f"{key}: with task.sampling=full, a step takes all samples of a worker in one"
-                    f" batch; set {key}=null"
-                )
-    if norm_test is not None and (rule.evaluations or rule.asynchronous):
+        yield from _full_batch_errors(config)
+    yield from _norm_test_errors(config, algorithm)
+    yield from _gradient_errors(config, algorithm)
+    yield from _precision_errors(config, algorithm)
+    yield from _lr_schedule_errors(config, algorithm)
+    yield from _record_errors(config)
+    if algorithm.rule.asynchronous:
+        yield from _asynchronous_errors(config, algorithm.name)
+    yield from _device_errors(config)
+    if config.pace == "by_speed":
+        yield from pace_errors(algorithm)
+        if config.norm_test is not None:
+            yield "norm_test: needs workers that skip no steps; remove it, or pace"
+    if config.engine == "ray" and config.ray.processes_per_worker > 1:
+        for error in _processes_errors(config, algorithm):
+            yield f"{error}, or set ray.processes_per_worker=1"
+        for error in _fsdp_errors(config) if config.ray.fsdp else ():
+            yield f"{error}; {WITHOUT_FSDP}"
+    yield from _fault_errors(config, algorithm, topology)
+
+
+def _full_batch_errors(config: Config) -> Iterator[str]:
+    """Yield an error for each setting that conflicts with `task.sampling=full`."""
+    for key, is_chosen in (
+        ("task.batch_size", config.task.has_batch_size),
+        ("norm_test", config.norm_test is not None),
+        ("gradient.accumulate", config.gradient.accumulate > 1),
+        ("ray.processes_per_worker", config.ray.processes_per_worker > 1),
+    ):
+        if is_chosen:
+            yield (
+                f"{key}: with task.sampling=full, a step takes all samples of a worker in one"
+                f" batch; set {key}=null"
+            )
+
+
+def _norm_test_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield an error for each requirement of the norm test that is not met."""
+    norm_test, accumulate = config.norm_test, config.gradient.accumulate
+    if norm_test is None:
+        return
+    name, rule = algorithm.name, algorithm.rule
+    if rule.evaluations or rule.asynchronous:
         yield (
             f"norm_test: the norm test needs gradients of a common step, and {name} has none;"
             " remove it"
         )
-    if norm_test is not None and algorithm.ddp_warmup is not None:
+    if algorithm.ddp_warmup is not None:
         yield "norm_test: changes the batch for which ddp_recipe has the settings; remove one"
-    if norm_test and (pause := getattr(rule, "pause", None)) and norm_test.every % pause == 0:
+    if (pause := getattr(rule, "pause", None)) and norm_test.every % pause == 0:
         yield (
             f"norm_test.every: {name} computes no gradient at multiples of {pause} steps; got"
             f" {norm_test.every}. Choose a value that is not such a multiple"
         )
-    if norm_test is not None and gradient.accumulate < 2:
+    if accumulate < 2:
         yield (
             "gradient.accumulate: the norm test needs at least 2 batches in a step; got"
-            f" {gradient.accumulate}. Set gradient.accumulate=2 and halve task.batch_size"
+            f" {accumulate}. Set gradient.accumulate=2 and halve task.batch_size"
         )
-    if norm_test is not None and norm_test.max_accumulate < gradient.accumulate:
+    if norm_test.max_accumulate < accumulate:
         yield (
             "norm_test.max_accumulate: must be at least gradient.accumulate, which is"
-            f" {gradient.accumulate}; got {norm_test.max_accumulate}"
+            f" {accumulate}; got {norm_test.max_accumulate}"
         )
+
+
+def _gradient_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield the conflicts of `gradient.clip_norm` and `gradient.mean_over`."""
+    gradient, norm_test, rule = config.gradient, config.norm_test, algorithm.rule
     if gradient.clip_norm is not None and (norm_test is not None or rule.evaluations):
-        what = "the norm test" if norm_test is not None else name
+        what = "the norm test" if norm_test is not None else algorithm.name
         yield f"gradient.clip_norm: {what} does not allow clipping; remove clip_norm"
     if gradient.mean_over == "targets" and norm_test is not None:
         yield (
@@ -295,7 +334,12 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             "gradient.mean_over: algorithm.clip_changes would clip the workers that have many"
             " targets; remove one of the two"
         )
-    if gradient.autocast is not None and config.dtype != "float32":
+
+
+def _precision_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield the conflicts of `dtype` and `gradient.autocast`."""
+    name, rule = algorithm.name, algorithm.rule
+    if config.gradient.autocast is not None and config.dtype != "float32":
         yield (
             f"gradient.autocast: autocast needs dtype=float32, but the run has {config.dtype};"
             " remove it"
@@ -305,36 +349,42 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         (config.over is not None, "over"),
         (rule.asynchronous or not may_skip, name),
         (algorithm.schedule.needs_plain_average, "consensus control"),
-        (norm_test is not None, "norm_test"),
+        (config.norm_test is not None, "norm_test"),
         (config.participation < 1, "participation"),
         (config.pace == "by_speed", "pace"),
     ):
-        if is_chosen and gradient.autocast == "float16":
+        if is_chosen and config.gradient.autocast == "float16":
             yield (
                 f"gradient.autocast: float16 skips updates that overflow, which {what} does not"
                 " support; use bfloat16, or remove autocast"
             )
     if rule.needs_precise_losses and config.dtype == "bfloat16":
         yield f"dtype: bfloat16 is not precise enough for {name}; set dtype=float32"
-
     for key, optimizer in config.optimizer.each.items():
         if config.dtype == "bfloat16" and optimizer.options.get("fused"):
             yield (
                 f"{key}.fused: torch's fused optimizers take wrong steps with dtype: bfloat16;"
                 " remove the option"
             )
+
+
+def _lr_schedule_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield an error for each requirement of the learning-rate schedule that is not met."""
     lr_schedule = config.lr_schedule and config.lr_schedule.name
     if not config.optimizer.has_one_lr and lr_schedule == "cyclic":
         yield (
             f"lr_schedule.name: {lr_schedule} would give all parameters the same learning rate;"
             " use another schedule, such as cosine"
         )
-    if lr_schedule == PLATEAU and rule.asynchronous:
+    if lr_schedule == PLATEAU and algorithm.rule.asynchronous:
         yield "lr_schedule.name: plateau needs common steps of all workers; use another schedule"
     if lr_schedule == PLATEAU and config.evaluation_interval is None:
         yield "lr_schedule.name: plateau needs evaluations; set record.evaluate_every=epoch"
 
-    record = config.record
+
+def _record_errors(config: Config) -> Iterator[str]:
+    """Yield the conflicts within `record` and `diagnostics`."""
+    record, diagnostics = config.record, config.diagnostics
     if record.evaluations is not None and record.evaluate_every is not None:
         yield (
             "record.evaluations: cannot be combined with"
@@ -348,20 +398,27 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
     for key in "greater_is_better", "early_stopping_patience":
         if isinstance(getattr(record, key), bool | int) and record.metric_for_best_model is None:
             yield f"record.{key}: needs record.metric_for_best_model; set that, or remove it"
-
     if diagnostics is not None and not (diagnostics.of_the_model or diagnostics.drift):
         yield (
             "diagnostics: measures nothing; add gradient_norms={}, sharpness={}, trace={} or"
             " drift=true"
         )
-    if rule.asynchronous and config.ema is not None:
+
+
+def _asynchronous_errors(config: Config, name: str) -> Iterator[str]:
+    """Yield an error for each setting that needs common steps, which the method `name` lacks."""
+    if config.ema is not None:
         what = name if config.over is None else "over"
         yield f"ema: needs common steps of all workers, and there are none with {what}; remove one"
-    if rule.asynchronous and config.min_workers is not None:
+    if config.min_workers is not None:
         yield (
             f"workers: the number of workers cannot change with {name}, because they have no common"
             f" steps; set workers={config.workers}, or use gossip_sgd"
         )
+
+
+def _device_errors(config: Config) -> Iterator[str]:
+    """Yield an error if the workers cannot have the configured processes, backend or device."""
     if config.ray.sizes is not None:
         yield "ray.sizes: only the workers of decentral launch can have different sizes; remove it"
     if config.engine == "ray" and config.ray.backend == "nccl" != config.ray.peer_backend:
@@ -373,16 +430,6 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         )
     if config.simulates_on_gpu and not torch.cuda.is_available():
         yield "sim.device: this machine has no CUDA device; set sim.device=cpu"
-    if config.pace == "by_speed":
-        yield from pace_errors(algorithm)
-        if norm_test is not None:
-            yield "norm_test: needs workers that skip no steps; remove it, or pace"
-    if config.engine == "ray" and config.ray.processes_per_worker > 1:
-        for error in _processes_errors(config, algorithm):
-            yield f"{error}, or set ray.processes_per_worker=1"
-        for error in _fsdp_errors(config) if config.ray.fsdp else ():
-            yield f"{error}; {WITHOUT_FSDP}"
-    yield from _fault_errors(config, algorithm, topology)
 
 
 def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
@@ -431,7 +478,6 @@ def _fsdp_errors(config: Config) -> Iterator[str]:
 
 
 def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
-    name, rule = algorithm.name, algorithm.rule
     existing = f"must be one of the workers 0 to {config.workers - 1}"
     changes: dict[tuple[int, int], str] = {}
     for number, fault in enumerate(config.faults):
@@ -445,34 +491,16 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     f"{key}: worker {fault.worker} can leave or join only once before a step, but"
                     f" {other} is before step {fault.step} too; remove one, or change its step"
                 )
-        if isinstance(fault, KillFault | JoinFault | ChurnFault) and rule.asynchronous:
+        if isinstance(fault, KillFault | JoinFault | ChurnFault) and algorithm.rule.asynchronous:
             yield (
-                f"{key}: workers cannot leave or join with {name}, because they have no common"
-                f" steps; remove {what}, or use gossip_sgd"
+                f"{key}: workers cannot leave or join with {algorithm.name}, because they have no"
+                f" common steps; remove {what}, or use gossip_sgd"
             )
         if isinstance(fault, DelayFault | ChurnFault) and config.engine != "sim":
             yield f"{key}: only the simulator has {what}; set engine=sim, or remove it"
 
         if isinstance(fault, CutFault | LoseFault | DelayFault):
-            if topology is None or not algorithm.needs_topology:
-                yield (
-                    f"{key}: {what} needs messages between neighbours, and {name} sends none; use"
-                    " gossip_sgd"
-                )
-            happens = "late" if isinstance(fault, DelayFault) else "lost"
-            if not {"lost", happens} <= rule.survives:
-                yield (
-                    f"{key}: {name} goes wrong if messages are {happens}; remove {what}, or use"
-                    " gossip_sgd"
-                )
-        punctual = _sending_keys(algorithm)
-        if isinstance(rule, OuterSteps) and rule.fragments > 1:  # it would mix different fragments
-            punctual.append("algorithm.fragments")
-        for option in punctual if isinstance(fault, DelayFault) else ():
-            yield (
-                f"{key}: {option} requires messages that arrive in their own round; remove it, or"
-                " use the fault lose"
-            )
+            yield from _message_fault_errors(key, fault, algorithm, topology)
         if isinstance(fault, CutFault):
             u, v = fault.link
             if max(u, v) >= config.workers:
@@ -486,6 +514,35 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     f"{key}.link: must be a link of topology {topology.name}, which has none"
                     f" between {u} and {v}"
                 )
+
+
+def _message_fault_errors(
+    key: str,
+    fault: CutFault | LoseFault | DelayFault,
+    algorithm: Algorithm,
+    topology: Topology | None,
+) -> Iterator[str]:
+    """Yield an error if the method cannot have the lost or late messages of the fault at `key`."""
+    name, rule = algorithm.name, algorithm.rule
+    what = f"the fault {fault.kind}"
+    if topology is None or not algorithm.needs_topology:
+        yield (
+            f"{key}: {what} needs messages between neighbours, and {name} sends none; use"
+            " gossip_sgd"
+        )
+    happens = "late" if isinstance(fault, DelayFault) else "lost"
+    if not {"lost", happens} <= rule.survives:
+        yield (
+            f"{key}: {name} goes wrong if messages are {happens}; remove {what}, or use gossip_sgd"
+        )
+    punctual = _sending_keys(algorithm)
+    if isinstance(rule, OuterSteps) and rule.fragments > 1:  # it would mix different fragments
+        punctual.append("algorithm.fragments")
+    for option in punctual if isinstance(fault, DelayFault) else ():
+        yield (
+            f"{key}: {option} requires messages that arrive in their own round; remove it, or"
+            " use the fault lose"
+        )
 
 
 def pace_errors(algorithm: Algorithm) -> Iterator[str]:
@@ -541,19 +598,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             " buffers=local, or use the fault lose"
         )
     if isinstance(task.train, Stream):
-        in_order = "does not work with a stream, which is read in order"
-        if config.task.sampling != "shuffle":
-            yield f"task.sampling: {in_order}; let the stream's function draw them"
-        if config.record.train_samples is not None:
-            yield f"record.train_samples: {in_order}; remove it"
-        if config.weighting == "samples":
-            yield "weighting: the number of samples in a stream is unknown; use equal"
-        if config.buffers == "recalibrate":
-            yield f"buffers: {in_order}; use average"
-        if config.diagnostics is not None and config.diagnostics.of_the_model:
-            yield f"diagnostics: {in_order}; use drift only"
-        if config.ray.readers not in ("auto", 0, 1):
-            yield f"ray.readers: {in_order}; use 1"
+        yield from _stream_errors(config)
     if order_of(task) is not None:
         if config.task.sampling != "shuffle":
             yield "task.sampling: the loader's sampler draws the samples; remove one of the two"
@@ -565,6 +610,23 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
     elif config.engine == "ray" and config.ray.processes_per_worker > 1:
         for error in _replicated_task_errors(task, config.ray.processes_per_worker):
             yield f"{error}; set ray.processes_per_worker=1"
+
+
+def _stream_errors(config: Config) -> Iterator[str]:
+    """Yield an error for each setting that needs random access to the training samples."""
+    in_order = "does not work with a stream, which is read in order"
+    if config.task.sampling != "shuffle":
+        yield f"task.sampling: {in_order}; let the stream's function draw them"
+    if config.record.train_samples is not None:
+        yield f"record.train_samples: {in_order}; remove it"
+    if config.weighting == "samples":
+        yield "weighting: the number of samples in a stream is unknown; use equal"
+    if config.buffers == "recalibrate":
+        yield f"buffers: {in_order}; use average"
+    if config.diagnostics is not None and config.diagnostics.of_the_model:
+        yield f"diagnostics: {in_order}; use drift only"
+    if config.ray.readers not in ("auto", 0, 1):
+        yield f"ray.readers: {in_order}; use 1"
 
 
 def _fsdp_task_errors(task: Task) -> Iterator[str]:
