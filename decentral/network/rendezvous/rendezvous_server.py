@@ -167,6 +167,13 @@ class RendezvousServer[G: Participant]:
     def complete_rendezvous(self) -> dict[int, str]:
         """Tell the workers who trains together from now on, if all of them are waiting.
 
+        The driver calls this repeatedly. Each call gets as far as it can through these phases:
+
+        1. Gather: wait until every active worker has arrived, or is idle.
+        2. Resolve partitions: let the driver drop workers that cannot reach the others.
+        3. Catch up: workers that are behind continue alone, and return to phase 1.
+        4. Assign: name the members. They connect, and `read` notes when all have done so.
+
         Returns:
             {worker: reason} for the workers to drop because two nodes cannot reach each other. If
             it is not empty, the workers have not been answered yet.
@@ -176,50 +183,67 @@ class RendezvousServer[G: Participant]:
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
-        participants = [self.participants[worker] for worker in sorted(self.participants)]
-        active = [
-            participant
-            for participant in participants
-            if participant.has_state and not participant.has_finished
-        ]
-        joining = [
-            participant
-            for participant in participants
-            if not participant.has_state and participant.is_waiting
-        ]
-        is_first = not any(participant.has_state for participant in participants)
-        for participant in [*joining]:
-            if not is_first and not participant.requests[0]["may_join"]:
-                self._answer(participant, Assignment(self.step))
-                joining.remove(participant)
-        if is_first:
-            if len(joining) < self.expected:
-                return {}
-            active, joining = joining[:1], joining[1:]  # all start from the first worker's state
-        elif not active:
+        active, joining = self._gather()
+        if not active or not all(each.is_waiting or each.is_idle for each in active):
             return {}
-        elif not self.admits:
-            joining = []
-        if joining:
-            self.request_rendezvous()
-        if not all(participant.is_waiting or participant.is_idle for participant in active):
-            return {}
-        waiting = [participant for participant in (*active, *joining) if participant.is_waiting]
+        waiting = [each for each in (*active, *joining) if each.is_waiting]
         if partitioned := self._partitioned_workers(waiting):
             return partitioned
+        if any(each.is_idle for each in active) or len({each.step for each in active}) > 1:
+            self._let_catch_up(active)
+        else:
+            self._assign(active, joining)
+        return {}
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether the next rendezvous starts the run, because no worker holds a state yet."""
+        return not any(each.has_state for each in self.participants.values())
+
+    def _gather(self) -> tuple[list[G], list[G]]:
+        """Return the active workers, whose state continues, and the new ones that wait to join.
+
+        New workers that cannot join yet are answered at once, and the others cause a request for a
+        rendezvous. No worker is active until all `expected` ones wait at the first rendezvous.
+        """
+        participants = [self.participants[worker] for worker in sorted(self.participants)]
+        active = [each for each in participants if each.has_state and not each.has_finished]
+        joining = [each for each in participants if not each.has_state and each.is_waiting]
+        if self._is_first:
+            if len(joining) < self.expected:
+                return [], []
+            active, joining = joining[:1], joining[1:]  # all start from the first worker's state
+        else:
+            for participant in [*joining]:
+                if not participant.requests[0]["may_join"]:
+                    self._answer(participant, Assignment(self.step))
+                    joining.remove(participant)
+            if not active or not self.admits:
+                joining = []
+        if joining:
+            self.request_rendezvous()
+        return active, joining
+
+    def _let_catch_up(self, active: Sequence[G]) -> None:
+        """Tell the waiting workers that are behind to continue alone, up to the latest step."""
         # If one worker has finished the driver's call, its peers have no exchange left in it.
-        is_idle = any(participant.is_idle for participant in active)
-        active = [participant for participant in active if participant.is_waiting]
-        step = max((participant.step for participant in active), default=0)
-        behind = [participant for participant in active if participant.step < step or is_idle]
-        if is_idle and behind:
+        is_idle = any(each.is_idle for each in active)
+        waiting = [each for each in active if each.is_waiting]
+        if is_idle and waiting:
             self.request_rendezvous()  # so that all workers reconnect before the next call
-        for participant in behind:
-            self._answer(participant, Assignment(step))
-        if behind or not active:
-            return {}
-        requests = [request for participant in active for request in participant.requests.values()]
-        new = joining if is_first or all(request["may_join"] for request in requests) else []
+        step = max((each.step for each in waiting), default=0)
+        for participant in waiting:
+            if is_idle or participant.step < step:
+                self._answer(participant, Assignment(step))
+
+    def _assign(self, active: Sequence[G], joining: Sequence[G]) -> None:
+        """Begin the next generation with the `active` workers, which all wait at the same step.
+
+        The `joining` workers become members too, unless an active one cannot take them in now.
+        """
+        step = active[0].step
+        requests = _requests_of(active)
+        new = joining if self._is_first or all(request["may_join"] for request in requests) else []
         self.request_rendezvous()
         self._attempt = self._attempt + 1 if step == self.step and self._generation else 0
         self._generation += 1
@@ -228,17 +252,7 @@ class RendezvousServer[G: Participant]:
         self.awaited = set()
         together = sorted([*active, *new], key=lambda participant: participant.worker)
         members = tuple(participant.worker for participant in together)
-        has_failed = self._connecting and members == self._result.members
-        self._failed_attempts = self._failed_attempts + 1 if has_failed else 0
-        if self._failed_attempts >= self._max_attempts:
-            message = (
-                f"the workers could not connect to each other in {self._failed_attempts} attempts"
-            )
-            raise WorkerError(_with_error(message, together))
-        if members != self._result.members or not all(each.was_assigned for each in together):
-            self._failed_recoveries = 0  # the change of workers explains a failed exchange
-        else:
-            self._check_recoveries(together)
+        self._check_attempts(together, members == self._result.members)
         is_ending = self.stop_reason is not None
         owes_average = any(request["averages"] for request in requests)
         assignment = Assignment(
@@ -258,7 +272,26 @@ class RendezvousServer[G: Participant]:
         for participant in together:
             participant.was_assigned = True
             self._answer(participant, assignment)
-        return {}
+
+    def _check_attempts(self, members: Sequence[G], are_unchanged: bool) -> None:
+        """Count the failures of the waiting `members` to connect, and then those to exchange.
+
+        `are_unchanged` means that the previous rendezvous had the same worker numbers.
+
+        Raises:
+            WorkerError: If the workers have failed too often.
+        """
+        has_failed = self._connecting and are_unchanged
+        self._failed_attempts = self._failed_attempts + 1 if has_failed else 0
+        if self._failed_attempts >= self._max_attempts:
+            message = (
+                f"the workers could not connect to each other in {self._failed_attempts} attempts"
+            )
+            raise WorkerError(_with_error(message, members))
+        if are_unchanged and all(member.was_assigned for member in members):
+            self._check_recoveries(members)
+        else:
+            self._failed_recoveries = 0  # the change of workers explains a failed exchange
 
     def _check_recoveries(self, members: Sequence[G]) -> None:
         """Set `stop_reason` if the waiting `members` keep reconnecting without any exchange.
@@ -266,7 +299,7 @@ class RendezvousServer[G: Participant]:
         Raises:
             WorkerError: If the workers then keep repeating a collective, so that they cannot save.
         """
-        requests = [request for member in members for request in member.requests.values()]
+        requests = _requests_of(members)
         if any(request["connect_error"] for request in requests):
             return  # no exchange was tried
         if any(request["has_exchanged"] for request in requests):
@@ -357,6 +390,11 @@ class RendezvousServer[G: Participant]:
         """
         self._store.set(failure_key(self._generation), "")  # first, so that no worker polls for it
         self.request_rendezvous()
+
+
+def _requests_of(participants: Sequence[Participant]) -> list[dict[str, Any]]:
+    """Return the pending requests of all processes of the `participants`."""
+    return [request for each in participants for request in each.requests.values()]
 
 
 def _with_error(message: str, participants: Sequence[Participant]) -> str:
