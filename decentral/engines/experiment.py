@@ -14,16 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.algorithms.selection import (
-    participation_of,
-    topology_of_members,
-)
-from decentral.algorithms.validation import (
-    check_learning_rates,
-    hook_errors,
-    refuse,
-    task_errors,
-)
+from decentral.algorithms.selection import participation_of, topology_of_members
+from decentral.algorithms.validation import check_learning_rates, hook_errors, refuse, task_errors
 from decentral.config.scaling import rescale_of
 from decentral.config.schema import Config
 from decentral.core.comm import Comm, accumulation_dtype
@@ -39,11 +31,7 @@ from decentral.engines.trial import EvaluationPlan, Trial
 from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.snapshot import DataSnapshot
 from decentral.records.run_directory import EMA
-from decentral.tasks import (
-    Reader,
-    Sampler,
-    Task,
-)
+from decentral.tasks import Reader, Sampler, Task
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.checks.settings import attributes_fingerprint, variables_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_

@@ -13,11 +13,7 @@ import torch
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.independence import require_independent_workers
-from decentral.algorithms.selection import (
-    choose_algorithm,
-    choose_topology,
-    outer_defaults,
-)
+from decentral.algorithms.selection import choose_algorithm, choose_topology, outer_defaults
 from decentral.algorithms.through_bucket import through_bucket
 from decentral.algorithms.validation import (
     check_learning_rates,
@@ -40,10 +36,7 @@ from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.training_data import Split
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
-from decentral.tasks import (
-    Task,
-    narrowed,
-)
+from decentral.tasks import Task, narrowed
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.task import loaders_of, order_of
 from decentral.topology import Topology
