@@ -144,42 +144,46 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         if overrides.get(f"record.{key}") is not None and isinstance(changed.get("record"), dict):
             changed["record"].pop(other, None)
     for key, value in overrides.items():
-        value = None if value is REMOVE else value
-        check_size(value, key)
-        *parents, last = key.split(".")
-        is_within_option = len(parents) > 1 and parents[0] in FUNCTION_SECTIONS
-        objects: dict[int, ConfigObject] = {}  # those that the key passes through, by depth
-        section = changed
-        for depth, parent in enumerate(parents, 1):
-            if section.get(parent) is None:
-                section[key_in(section, parent)] = {}
-            elif parents == ["ema"] and not isinstance(section[parent], dict):
-                section[parent] = {"decay": section[parent]}
-            elif isinstance(section[parent], str) or is_object(section[parent]):
-                # Expand a bare name or object to a section, so that it can take options.
-                has_kind = ".".join(parents[:depth]) in CHOSEN_BY_KIND
-                section[parent] = {"kind" if has_kind else "name": section[parent]}
-            section = section[parent]
-            if not isinstance(section, dict):
-                path = ".".join(parents[:depth])
-                raise UserError(f"cannot be set: {path} is {section!r}, not a section", key)
-            if is_within_option and depth > 1 and isinstance(section, ConfigObject):
-                objects[depth] = section
-        before = section.get(last)
-        is_bare_kind = key in CHOSEN_BY_KIND and isinstance(value, str)
-        if is_bare_kind and isinstance(before, dict) and before.get("kind") in (None, value):
-            value = before | {"kind": value}
-        if value is None and parents and parents[0] in FUNCTION_SECTIONS:  # None is a value there
-            section.pop(last, None)
-        else:
-            section[key_in(section, last)] = as_config(value)
-        for depth, each in reversed(objects.items()):
-            each.apply_override([*parents[depth:], last], value, key)
+        _set_key(changed, key, None if value is REMOVE else value)
     for key, value in overrides.items():  # only now is the section's function known
         place, _, option = key.partition(".")
         if value is None and place in FUNCTION_SECTIONS and _takes(changed.get(place), option):
             changed[place][option] = None
     return changed
+
+
+def _set_key(raw: dict[str, Any], key: str, value: Any) -> None:
+    """Set the dotted `key` in `raw`, in place, creating missing sections."""
+    check_size(value, key)
+    *parents, last = key.split(".")
+    is_within_option = len(parents) > 1 and parents[0] in FUNCTION_SECTIONS
+    objects: dict[int, ConfigObject] = {}  # those that the key passes through, by depth
+    section = raw
+    for depth, parent in enumerate(parents, 1):
+        if section.get(parent) is None:
+            section[key_in(section, parent)] = {}
+        elif parents == ["ema"] and not isinstance(section[parent], dict):
+            section[parent] = {"decay": section[parent]}
+        elif isinstance(section[parent], str) or is_object(section[parent]):
+            # Expand a bare name or object to a section, so that it can take options.
+            has_kind = ".".join(parents[:depth]) in CHOSEN_BY_KIND
+            section[parent] = {"kind" if has_kind else "name": section[parent]}
+        section = section[parent]
+        if not isinstance(section, dict):
+            path = ".".join(parents[:depth])
+            raise UserError(f"cannot be set: {path} is {section!r}, not a section", key)
+        if is_within_option and depth > 1 and isinstance(section, ConfigObject):
+            objects[depth] = section
+    before = section.get(last)
+    is_bare_kind = key in CHOSEN_BY_KIND and isinstance(value, str)
+    if is_bare_kind and isinstance(before, dict) and before.get("kind") in (None, value):
+        value = before | {"kind": value}
+    if value is None and parents and parents[0] in FUNCTION_SECTIONS:  # None is a value there
+        section.pop(last, None)
+    else:
+        section[key_in(section, last)] = as_config(value)
+    for depth, each in reversed(objects.items()):
+        each.apply_override([*parents[depth:], last], value, key)
 
 
 def _takes(section: Any, option: str) -> bool:

@@ -157,14 +157,10 @@ class Worker:
         """
         request = self._request
         others = {**others, "position": self}
-        config, save_every = request.config, request.config.checkpoint.every_steps
         saving: Saving | None = None  # the last checkpoint
 
         def begin_saving() -> Saving:
             return peers.steps, save_peers(request.checkpoint, peers.module, peers, frozen, others)
-
-        def saves_now() -> bool:
-            return save_every is not None and peers.steps % save_every == 0
 
         self._check_folder()
         loop = self._loops
@@ -175,7 +171,7 @@ class Worker:
         peers.start(others)
         is_late = not peers.is_new
         if is_late:  # this worker has joined a run in progress
-            saving = begin_saving() if saves_now() else None
+            saving = begin_saving() if self._is_save_due(peers) else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
         if was_new and not peers.is_new:
@@ -203,35 +199,59 @@ class Worker:
                 if gate.ends_run:
                     self._launched.channel.send(kind="stopped", step=step)
                     break
-                began = time.monotonic()
-                if config.checkpoint.is_periodic:
-                    saving = begin_saving()
-                else:
-                    saving = self._save_automatically(peers, begin_saving) or saving
-                gate.reopen(gate.request)
-                if self.process == 0:
-                    self._launched.channel.send(kind="paused", seconds=time.monotonic() - began)
+                saving = self._pause_to_save(peers, begin_saving) or saving
                 continue
             self._drawn += stride
             yield step, next(batches)
             peers.end_step()
             idle = 0 if peers.steps > step else idle + 1
-            if not idle and (peers.steps % config.record.every == 0 or peers.steps == steps):
+            if not idle and (
+                peers.steps % request.config.record.every == 0 or peers.steps == steps
+            ):
                 self._record(peers)
             if idle > MAX_IDLE_BATCHES:
                 raise UserError(
                     f"no step in {MAX_IDLE_BATCHES} batches; call optimizer.step() in the loop",
                 )
-            if not idle and saves_now():
+            if not idle and self._is_save_due(peers):
                 saving = begin_saving()
         self._count_bytes(peers)  # a run that is stopped may end between two records
         self._is_over = True
-        while request.out is not None:
-            if saving is None or saving[0] < peers.steps:
-                saving = begin_saving()
-            if peers.has_saved(saving[1]):
-                return
-            saving = None
+        self._save_last_step(peers, saving, begin_saving)
+
+    def _save_last_step(
+        self, peers: ElasticPeers, saving: Saving | None, begin_saving: Callable[[], Saving]
+    ) -> None:
+        """Wait until a run with a directory has saved its current step. Repeat failed attempts.
+
+        `saving` is the latest checkpoint that has begun.
+        """
+        if self._request.out is None:
+            return
+        if saving is None or saving[0] < peers.steps:
+            saving = begin_saving()
+        while not peers.has_saved(saving[1]):
+            saving = begin_saving()
+
+    def _is_save_due(self, peers: ElasticPeers) -> bool:
+        """Return whether `checkpoint.every` asks for a checkpoint at the current step."""
+        every = self._request.config.checkpoint.every_steps
+        return every is not None and peers.steps % every == 0
+
+    def _pause_to_save(
+        self, peers: ElasticPeers, begin_saving: Callable[[], Saving]
+    ) -> Saving | None:
+        """Begin the checkpoint for which the driver has closed the gate, and then reopen that."""
+        began = time.monotonic()
+        if self._request.config.checkpoint.is_periodic:
+            saving = begin_saving()
+        else:
+            saving = self._save_automatically(peers, begin_saving)
+        gate = self._launched.rendezvous.heartbeat.gate
+        gate.reopen(gate.request)
+        if self.process == 0:
+            self._launched.channel.send(kind="paused", seconds=time.monotonic() - began)
+        return saving
 
     def _first_seed(self, source: Batches, loop: int) -> int:
         """Propose the seed of `source` for this `loop`, and return the run's first proposal."""

@@ -581,16 +581,8 @@ class Task:
             nonlocal target, ignored
             if not (isinstance(target, Tensor) and is_integer(target)):
                 raise NoAccuracy("top-1 accuracy needs classes as targets")
-            ignored = means.ignore_index
-            if alignment is not None:
-                output, target = alignment.of(scores_of(output), target)
-                ignored = alignment.ignore_index
-            elif target.ndim > 1 and len(means.compared) == 1:
-                output, target, ignored = means.compared[0]
-            elif target.ndim > 1 and not isinstance(output, Tensor):
-                if len(means.compared) <= head:
-                    raise NoAccuracy("the loss does not show which scores belong to the targets")
-                output, target, ignored = means.compared[-1 - head]
+            ignored = means.ignore_index  # for the weight, even if no scores are found
+            output, target, ignored = _scored(output, target, means, alignment, head)
             return top1(output, target, ignored)
 
         is_top1 = "accuracy" in names and self.all_metrics["accuracy"] is top1
@@ -724,6 +716,24 @@ def binary_accuracy_for(loss: Metric) -> Metric | None:
     if isinstance(loss, nn.BCELoss) or loss is F.binary_cross_entropy:
         return accuracy_of_probabilities
     return None
+
+
+def _scored(
+    output: Any, target: Tensor, means: TargetCounts, alignment: Alignment | None, head: int
+) -> tuple[Any, Tensor, int]:
+    """Return the scores, the targets and the ignored class that the default accuracy compares.
+
+    `means` has watched the loss. `Task.evaluate_batch` describes `alignment` and `head`.
+    """
+    if alignment is not None:
+        return *alignment.of(scores_of(output), target), alignment.ignore_index
+    if target.ndim > 1 and len(means.compared) == 1:
+        return means.compared[0]
+    if target.ndim > 1 and not isinstance(output, Tensor):
+        if len(means.compared) <= head:
+            raise NoAccuracy("the loss does not show which scores belong to the targets")
+        return means.compared[-1 - head]
+    return output, target, means.ignore_index
 
 
 def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:

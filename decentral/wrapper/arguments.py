@@ -107,17 +107,7 @@ def check(
         )
     if not timeout_s > 0:
         raise UserError(f"must be above 0 seconds; got {timeout_s!r}", "timeout_s")
-    launched = Launched.current
-    if is_site and launched is not None:
-        raise UserError("decentral.launch connects the workers directly; remove it", "over")
-    if is_site:
-        replica_groups = replica_group_of_site()
-    elif launched is None:
-        replica_groups = find_replica_groups(mesh, model, timeout_s)
-    elif mesh is not None:
-        raise UserError("decentral.launch connects the workers itself; remove it", "mesh")
-    else:
-        replica_groups = launched_replica_groups(launched.worker, launched.processes)
+    replica_groups = _replica_groups(model, mesh, timeout_s, is_site)
     try:
         if buffers not in ("average", "local"):
             raise UserError(f"must be average or local; got {buffers!r}", "buffers")
@@ -181,7 +171,7 @@ def check(
         )
         loaded = None if is_site else loaded_progress(inner_optimizers)
         if loaded is not None:
-            if launched is not None:
+            if Launched.current is not None:
                 raise UserError(
                     "decentral.launch manages the method's state, but the optimizer has loaded the"
                     " state of another run; continue with resume, or load only the model"
@@ -216,6 +206,20 @@ def check(
         collectives,
         resumes,
     )
+
+
+def _replica_groups(
+    model: nn.Module, mesh: DeviceMesh | dist.ProcessGroup | None, timeout_s: float, is_site: bool
+) -> ReplicaGroups:
+    """Return the position of this process among the workers. `check` describes the arguments."""
+    launched = Launched.current
+    if launched is None:
+        return replica_group_of_site() if is_site else find_replica_groups(mesh, model, timeout_s)
+    if is_site:
+        raise UserError("decentral.launch connects the workers directly; remove it", "over")
+    if mesh is not None:
+        raise UserError("decentral.launch connects the workers itself; remove it", "mesh")
+    return launched_replica_groups(launched.worker, launched.processes)
 
 
 def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserError:

@@ -300,7 +300,6 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
     Returns:
         The saved states of the further objects passed to `save`, such as a scheduler, by name.
     """
-    path = source.path
     metadata = source.metadata
     replica_groups = peers.replica_groups
     if source.lost:
@@ -308,7 +307,7 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
             "No machine has all the files that the workers %s saved at %s. They start from the mean"
             " of the others.",
             source.lost,
-            path,
+            source.path,
         )
     process = replica_groups.local_ranks.index(dist.get_rank())
     is_new = replica_groups.number != source.worker
@@ -320,9 +319,32 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
     file = source.folder / f"worker-{worker}/process-{process % processes}.pt"
     with file.open("rb") as opened:
         rest = load_safely(opened)
-    module = unwrapped(model)
+    _load_tensors(source, rest, unwrapped(model), peers, is_sharded_alike)
+    optimizer_state = {"state": rest["state"], "param_groups": rest["param_groups"]}
+    peers.load_state_dict(optimizer_state | rest.get("nested", {}))
+    if len(replica_groups.workers) > metadata["workers"] or source.lost:
+        peers.take_mean_of_others(is_new)
+    if is_new:
+        peers.comm.continue_from(0)  # discard the byte count loaded from another worker
+    if not is_new and process < processes:
+        set_random_state(rest["random"])
+    for name, state in sorted(rest["others"].items()) if peers.gradients.is_due else ():
+        # Scaled gradients are averaged, so all workers need the same state of a GradScaler.
+        if isinstance(state, Mapping) and "growth_interval" in state:
+            rest["others"][name] = peers.comm.share(state, 0, peers.steps)
+    return rest["others"]
+
+
+def _load_tensors(
+    source: Source, rest: dict[str, Any], module: nn.Module, peers: Peers, is_sharded_alike: bool
+) -> None:
+    """Load the model of `source` into `module`, and the optimizer's tensors into `rest["state"]`.
+
+    `rest` is the content of the process's own file. `is_sharded_alike` means that the workers have
+    as many processes as when they saved.
+    """
     weights = {plain_name(name): value for name, value in module.state_dict().items()}
-    worker_files = _TensorReader(source.folder / f"worker-{worker}")
+    worker_files = _TensorReader(source.folder / f"worker-{source.worker}")
     common_files = _TensorReader(source.folder / f"worker-{source.common_in}")
     targets = {}
     for name, value in weights.items():
@@ -341,30 +363,17 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
             is_sharded_alike and int(peers.model.whole_fingerprints([frozen])) != fingerprint
         ):
             raise UserError(
-                f"{path} omits frozen layers, and {name[6:]} is not as it was when it was saved;"
-                " load the same pretrained model first"
+                f"{source.path} omits frozen layers, and {name[6:]} is not as it was when it was"
+                " saved; load the same pretrained model first"
             )
     for tensors, wanted in ((worker_files, targets), (common_files, common)):
         if missing := [name for name in wanted if name not in tensors.dtypes]:
-            raise UserError(f"{path} is from another model: it has no {missing[0][6:]}")
+            raise UserError(f"{source.path} is from another model: it has no {missing[0][6:]}")
     worker_files.read(targets | add_tensors(rest["state"], worker_files.dtypes, module))
     common_files.read(common)
     module.load_state_dict(
         dict(zip(module.state_dict(), (weights | rest["model"]).values(), strict=True))
     )
-    optimizer_state = {"state": rest["state"], "param_groups": rest["param_groups"]}
-    peers.load_state_dict(optimizer_state | rest.get("nested", {}))
-    if len(replica_groups.workers) > metadata["workers"] or source.lost:
-        peers.take_mean_of_others(is_new)
-    if is_new:
-        peers.comm.continue_from(0)  # discard the byte count loaded from another worker
-    if not is_new and process < processes:
-        set_random_state(rest["random"])
-    for name, state in sorted(rest["others"].items()) if peers.gradients.is_due else ():
-        # Scaled gradients are averaged, so all workers need the same state of a GradScaler.
-        if isinstance(state, Mapping) and "growth_interval" in state:
-            rest["others"][name] = peers.comm.share(state, 0, peers.steps)
-    return rest["others"]
 
 
 def _peers_of(optimizer: torch.optim.Optimizer) -> Peers:

@@ -67,6 +67,13 @@ def averaged_tensors(model):
     return [p for p in model.parameters() if p.requires_grad] + buffers
 
 
+def average(models):
+    for tensors in zip(*map(averaged_tensors, models), strict=True):
+        mean = torch.stack(tensors).mean(0).detach()
+        for tensor in tensors:
+            tensor.detach().copy_(mean)
+
+
 def plain_loop(name, config, replaced_at=None):
     """Return the loss of each step and the mean model, given the run's batches and seeds.
 
@@ -111,10 +118,7 @@ def plain_loop(name, config, replaced_at=None):
             for number, model in enumerate(models):
                 if any(tensor.isnan().any() for tensor in averaged_tensors(model)):
                     replace(number)
-            for tensors in zip(*map(averaged_tensors, models), strict=True):
-                mean = torch.stack(tensors).mean(0).detach()
-                for tensor in tensors:
-                    tensor.detach().copy_(mean)
+            average(models)
     for parameters in zip(*(model.parameters() for model in models), strict=True):
         if not all(map(parameters[0].equal, parameters)):  # a teacher
             parameters[0].detach().copy_(torch.stack(parameters).mean(0))

@@ -24,6 +24,7 @@ from decentral.utils.imports import without_garbage_collection
 from decentral.utils.messages import muted, receiver, sent_to
 
 if TYPE_CHECKING:
+    from decentral.analysis.sweeps.comparison import Comparison
     from decentral.analysis.sweeps.spec import Sweep
 
 app = typer.Typer()
@@ -102,6 +103,13 @@ def compare(
         if (sweep.directory / "compare.yaml").is_file():
             print_line(console, f"stopped; continue with: {resuming.strip()}")
         raise typer.Exit(130) from None
+    _report(comparison, figures, received.warnings)
+    if len(comparison.failed):
+        raise typer.Exit(1)
+
+
+def _report(comparison: Comparison, figures: bool, warnings: list[str]) -> None:
+    """Print the results of a sweep and write its report, without repeating the `warnings`."""
     if len(comparison.failed):
         heading = f"{len(comparison.failed)} runs failed; --resume runs them again"
         table = Table("run", "error", title=heading)
@@ -111,7 +119,7 @@ def compare(
     for line in comparison.lines(console.width, figures):
         print_message(console, line)
     print_line(console, f"written to {comparison.directory}")
-    shown = {f"warning: {warning}" for warning in received.warnings}
+    shown = {f"warning: {warning}" for warning in warnings}
 
     def say_if_new(line: str) -> None:
         if line not in shown:
@@ -120,8 +128,6 @@ def compare(
     if comparison.results is not None:
         page = comparison.report(figures=figures, say=say_if_new)
         print_line(console, f"report in {page}")
-    if len(comparison.failed):
-        raise typer.Exit(1)
 
 
 def _anew(sweep: Sweep, arguments: list[str], figures: bool) -> str:

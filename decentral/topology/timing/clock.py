@@ -255,25 +255,34 @@ class Clock:
 
     def advance(self, event: Event) -> None:
         """Advance the workers' times by one computation or exchange."""
-        now = self.now
         if event.kind == "compute":
-            duration_s = self.compute_s_at(event.step) * event.load
-            duration_s = np.where(self._is_member, duration_s, 0.0)
-            if self.pace is not None:
-                duration_s *= trains(self.pace, event.step)
-            if self._participation is not None:
-                members = self._members
-                duration_s[members] *= self._participation.drawn(event.step, members.tolist())
-            self.now = now + duration_s
-            self._just_computed_s = duration_s
-            if self._idle_from is None:
-                self._idle_from = now
-            self._exchange_from = now + (1 - self._overlap) * duration_s
-            if self._starts_late and self._computed:
-                self._computed[-1] = event.step - 1, now
-            self._computed.append((event.step, now if self._starts_late else self._exchange_from))
-            self._add_to_timeline(event, "compute", now, self.now)
-            return
+            self._compute(event)
+        else:
+            self._communicate(event)
+
+    def _compute(self, event: Event) -> None:
+        """Advance the workers' times by one computation."""
+        now = self.now
+        duration_s = self.compute_s_at(event.step) * event.load
+        duration_s = np.where(self._is_member, duration_s, 0.0)
+        if self.pace is not None:
+            duration_s *= trains(self.pace, event.step)
+        if self._participation is not None:
+            members = self._members
+            duration_s[members] *= self._participation.drawn(event.step, members.tolist())
+        self.now = now + duration_s
+        self._just_computed_s = duration_s
+        if self._idle_from is None:
+            self._idle_from = now
+        self._exchange_from = now + (1 - self._overlap) * duration_s
+        if self._starts_late and self._computed:
+            self._computed[-1] = event.step - 1, now
+        self._computed.append((event.step, now if self._starts_late else self._exchange_from))
+        self._add_to_timeline(event, "compute", now, self.now)
+
+    def _communicate(self, event: Event) -> None:
+        """Advance the workers' times by one exchange."""
+        now = self.now
         (began, size), *later_buckets = self._departures(event)
         self._just_computed_s = None
         if self._overlap and self._exchange_from is not None:

@@ -20,8 +20,10 @@ from decentral.analysis.reports import grids, looks, tables
 from decentral.analysis.reports.figure import parts
 from decentral.analysis.reports.figure.parts import CurvePart
 from decentral.analysis.reports.figure.selection import (
+    Chosen,
     Texts,
     axes_of,
+    caveats,
     choose_runs,
     default_y,
     known_columns,
@@ -170,57 +172,24 @@ def figure(
     y = y or default_y(selection.groups)
     if spread == "workers" and not y.endswith("_workers"):
         raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
-    every_run, run_groups, wanted = selection.every_run, selection.groups, selection.wanted
+    run_groups = selection.groups
     keys = parts.keys(run_groups)
-    known = known_columns(run_groups)
-    if x == WORKER:
-        known |= _worker_axes(run_groups)
-    for key, option in [*((key, "--group") for key in by), (panels or METHOD, "--panels")]:
-        if key not in keys:
-            choose(parts.differing(run_groups), key, option, "key")
-    if x not in keys | known:
-        choose(parts.differing(run_groups) | known, x, "--x", "key or column")
-    if y not in known and any(y in run.columns for group in run_groups for run in group.runs):
-        raise UserError(f"no run has a finite {y}", "--y")
+    parts.check_keys(run_groups, by, "--group")
+    parts.check_keys(run_groups, [panels or METHOD], "--panels")
+    known = _known_axes(run_groups, x, y)
     y_axis = choose(known, y, "--y", "column")
     shown = f"{y}_workers" if x == WORKER else y_axis.column
-    for warning in phases.warnings(run_groups, [shown]):
-        receiver.warn(warning)
     compared = f"{y}_worst" if x == WORKER or spread == "workers" else shown
-    if noise := worker_noise.explanation(run_groups, [compared]):
-        receiver.warn(noise)
+    for warning in caveats(run_groups, shown, compared):
+        receiver.warn(warning)
     x_key = x if x in keys else None
-    if isinstance(labels, Mapping):
-        labels = [f"{text}={new}" for text, new in labels.items()]
-    labels = choice.as_list(labels)
-    arranged = []
-    if panels is None:
-        arranged = parts.by_condition(run_groups, by, x_key, selection.picked, labels)
-    if arranged:
-        titles = {part.panel: part.panel for part in arranged}
-    else:
-        arranged = parts.arrange(run_groups, by, panels, x_key, selection.picked)
-        values = parts.ordered([part.panel for part in arranged], wanted[panels or ""])
-        titles = parts.texts(panels or "", values)
+    labels = _as_replacements(labels)
+    arranged, titles = _arrange(selection, by, panels, x_key, labels)
     panel_values = [*titles] or [None]
-
-    listed = listed_methods(every_run)
-
-    def order(part: CurvePart) -> tuple[Any, ...]:
-        """Return the sort key of a curve.
-
-        The order of the user's arguments comes first, then the sweep's order of methods, then the
-        name with numbers compared by value (H=8 before H=16).
-        """
-        named = [parts.match_index(names, part.group.method) for names in (only, listed)]
-        named += [parts.match_index(wanted[key], value(part.group, key)) for key in by]
-        words = re.split(NUMBER, part.curve)  # the items at odd indices are numbers
-        return *named, [float(w) if place % 2 else w for place, w in enumerate(words)]
-
-    names = list(dict.fromkeys(part.curve for part in sorted(arranged, key=order)))
+    names = _curve_names(arranged, selection, only, by)
     messages: dict[str, None] = {}  # an ordered set, because a curve may be in several panels
     if x in keys:
-        places = parts.ordered([part.place for part in arranged], wanted[x])
+        places = parts.ordered([part.place for part in arranged], selection.wanted[x])
         x_scale, coordinates = _scale_of_key(x, places, log_x)
         kind = "names" if any(isinstance(place, str) for place in places) else "points"
         result = result_of(y_axis, target, run_groups)
@@ -245,22 +214,10 @@ def figure(
         kind = "steps" if y_axis.column in columns.SETTINGS else "line"
         points = partial(_points_over_records, x=known[x].column, messages=messages)
 
-    drawn: list[list[Curve]] = []
-    for panel in panel_values:
-        candidates = [part for part in arranged if part.panel in (None, panel)]
-        lines = []
-        for number, name in enumerate(names):
-            of_curve = [part for part in candidates if part.curve == name]
-            if curve_points := points(of_curve, y_axis.column):
-                lines.append(_curve(number, x_scale.axis.name, curve_points, spread))
-            if curve_points and spread == "workers":
-                ends = [
-                    f"{y_axis.column.removesuffix('workers')}{end}" for end in ("worst", "best")
-                ]
-                means = [[values.mean() for _, values in points(of_curve, end)] for end in ends]
-                low, high = np.sort(np.array(means), axis=0)
-                lines[-1] = replace(lines[-1], low=low, high=high)
-        drawn.append(lines)
+    drawn = [
+        _curves_in(panel, arranged, names, points, x_scale.axis.name, y_axis.column, spread)
+        for panel in panel_values
+    ]
     for line in messages:
         say(line)
     if len(names) > looks.MAX_LOOKS:
@@ -290,7 +247,7 @@ def figure(
         [titles.get(panel, "") for panel in panel_values],
         drawn,
         [*legends.values()],
-        looks.choose(variants, [run.method for run in every_run]),
+        looks.choose(variants, [run.method for run in selection.every_run]),
         x_scale,
         plot.Scale(y_axis, log_y, limits=y_limits),
         text=as_drawn,
@@ -301,6 +258,46 @@ def figure(
     )
     texts.check()
     return figure
+
+
+def _as_replacements(labels: Mapping[str, str] | str | Sequence[str]) -> list[str]:
+    """Return the `labels` of `figure` in the form `TEXT=NEW`."""
+    if isinstance(labels, Mapping):
+        return [f"{text}={new}" for text, new in labels.items()]
+    return choice.as_list(labels)
+
+
+def _arrange(
+    selection: Chosen, by: Sequence[str], panels: str | None, x_key: str | None, labels: list[str]
+) -> tuple[list[CurvePart], dict[Any, str]]:
+    """Return the position of each group of runs, and the title of each panel, by its value."""
+    if panels is None:
+        arranged = parts.by_condition(selection.groups, by, x_key, selection.picked, labels)
+        if arranged:
+            return arranged, {part.panel: part.panel for part in arranged}
+    arranged = parts.arrange(selection.groups, by, panels, x_key, selection.picked)
+    values = parts.ordered([part.panel for part in arranged], selection.wanted[panels or ""])
+    return arranged, parts.texts(panels or "", values)
+
+
+def _curve_names(
+    arranged: Sequence[CurvePart], selection: Chosen, only: Sequence[str], by: Sequence[str]
+) -> list[str]:
+    """Return the names of the curves, in the order of the legend."""
+    listed = listed_methods(selection.every_run)
+
+    def order(part: CurvePart) -> tuple[Any, ...]:
+        """Return the sort key of a curve.
+
+        The order of the user's arguments comes first, then the sweep's order of methods, then the
+        name with numbers compared by value (H=8 before H=16).
+        """
+        named = [parts.match_index(names, part.group.method) for names in (only, listed)]
+        named += [parts.match_index(selection.wanted[key], value(part.group, key)) for key in by]
+        words = re.split(NUMBER, part.curve)  # the items at odd indices are numbers
+        return *named, [float(w) if place % 2 else w for place, w in enumerate(words)]
+
+    return list(dict.fromkeys(part.curve for part in sorted(arranged, key=order)))
 
 
 def _check_formulas(text: str) -> str:
@@ -402,6 +399,30 @@ def _points_over_workers(
     return list(zip(places.tolist(), np.sort(np.array(rows)).T, strict=True))
 
 
+def _curves_in(
+    panel: Any,
+    arranged: Sequence[CurvePart],
+    names: Sequence[str],
+    points: Callable[[Sequence[CurvePart], str], Points],
+    axis: str,
+    column: str,
+    spread: Spread,
+) -> list[Curve]:
+    """Return the curves of `column` in one panel. `points` computes them from a curve's runs."""
+    candidates = [part for part in arranged if part.panel in (None, panel)]
+    lines = []
+    for number, name in enumerate(names):
+        of_curve = [part for part in candidates if part.curve == name]
+        if curve_points := points(of_curve, column):
+            lines.append(_curve(number, axis, curve_points, spread))
+        if curve_points and spread == "workers":
+            ends = [column.removesuffix("workers") + end for end in ("worst", "best")]
+            means = [[values.mean() for _, values in points(of_curve, end)] for end in ends]
+            low, high = np.sort(np.array(means), axis=0)
+            lines[-1] = replace(lines[-1], low=low, high=high)
+    return lines
+
+
 def _curve(number: int, axis: str, points: Points, spread: Spread) -> Curve:
     """Reduce the y values of the seeds in `points` to a curve with a mean and a band.
 
@@ -434,7 +455,19 @@ def _inches(size: str | tuple[float, float]) -> tuple[float, float | None]:
     return width, height
 
 
-def _worker_axes(run_groups: Sequence[Group]) -> dict[str, Axis]:
-    """Return the axes for plots over workers, by name: `worker` and each per-worker metric."""
-    names = sorted({name for group in run_groups for run in group.runs for name in run.workers})
-    return {WORKER: Axis(WORKER, WORKER, "share of the workers", "number")} | axes_of(names)
+def _known_axes(run_groups: Sequence[Group], x: str, y: str) -> dict[str, Axis]:
+    """Return the axes by name. If `x` is `worker`, they include that and the per-worker metrics.
+
+    Raises:
+        UserError: If `x` is neither an axis nor a config key, or `y` has no finite value.
+    """
+    known = known_columns(run_groups)
+    shown = [run for group in run_groups for run in group.runs]
+    if x == WORKER:
+        known[WORKER] = Axis(WORKER, WORKER, "share of the workers", "number")
+        known |= axes_of(sorted({name for run in shown for name in run.workers}))
+    if x not in parts.keys(run_groups) | known:
+        choose(parts.differing(run_groups) | known, x, "--x", "key or column")
+    if y not in known and any(y in run.columns for run in shown):
+        raise UserError(f"no run has a finite {y}", "--y")
+    return known

@@ -14,6 +14,7 @@ from decentral.analysis.reports.grids import METHOD, value
 from decentral.analysis.reports.tables import DEFAULT_CONDITIONS
 from decentral.analysis.results import conditions, groups
 from decentral.analysis.results.groups import Group
+from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.utils.quoting import shell_words
 from decentral.utils.units import without_folders
@@ -47,6 +48,13 @@ def differing(run_groups: Sequence[Group]) -> dict[str, None]:
     """Return `method` and the config keys that differ between the runs, as an ordered set."""
     different = groups.differing([group.config for group in run_groups])
     return {METHOD: None} | groups.with_sections(different)
+
+
+def check_keys(run_groups: Sequence[Group], chosen: Iterable[str], option: str) -> None:
+    """Raise UserError for the command's `option` if the runs lack one of the `chosen` keys."""
+    for key in chosen:
+        if key not in keys(run_groups):
+            choose(differing(run_groups), key, option, "key")
 
 
 def texts(key: str, values: Iterable[Any]) -> dict[Any, str]:

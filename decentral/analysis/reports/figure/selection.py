@@ -1,12 +1,21 @@
 """Select the runs, columns and texts of a figure or table."""
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from decentral.analysis.results import choice, columns, conditions, curves, groups, phases, runs
+from decentral.analysis.results import (
+    choice,
+    columns,
+    conditions,
+    curves,
+    groups,
+    phases,
+    runs,
+    worker_noise,
+)
 from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run
@@ -102,6 +111,13 @@ class Texts:
                     f"must be TEXT=NEW, with a text of the figure: {texts}; got {label!r}",
                     "--label",
                 )
+
+
+def caveats(run_groups: Sequence[Group], shown: str, compared: str) -> Iterator[str]:
+    """Yield the warnings about showing the column `shown`, and comparing runs by `compared`."""
+    yield from phases.warnings(run_groups, [shown])
+    if noise := worker_noise.explanation(run_groups, [compared]):
+        yield noise
 
 
 def default_y(run_groups: Sequence[Group]) -> str:

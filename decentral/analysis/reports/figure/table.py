@@ -8,13 +8,14 @@ from decentral.analysis.reports import grids
 from decentral.analysis.reports.figure import parts
 from decentral.analysis.reports.figure.selection import (
     Texts,
+    caveats,
     choose_runs,
     default_y,
     known_columns,
     result_of,
 )
 from decentral.analysis.reports.tables import Table
-from decentral.analysis.results import conditions, phases, worker_noise
+from decentral.analysis.results import conditions
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import listed_methods
 from decentral.config.options import choose
@@ -52,16 +53,12 @@ def table(
     with sent_to(say) as receiver:
         selection = choose_runs(directories, only, where, {x, *group})
     y = y or default_y(selection.groups)
-    keys = parts.keys(selection.groups)
     known = known_columns(selection.groups)
-    for key, option in (*((key, "--group") for key in group), (x, "--x")):
-        if key not in keys:
-            choose(parts.differing(selection.groups), key, option, "key")
+    parts.check_keys(selection.groups, group, "--group")
+    parts.check_keys(selection.groups, [x], "--x")
     result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
-    for warning in phases.warnings(selection.groups, [result.name]):
+    for warning in caveats(selection.groups, result.name, result.name):
         receiver.warn(warning)
-    if noise := worker_noise.explanation(selection.groups, [result.name]):
-        receiver.warn(noise)
     arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
     order = [*only, *listed_methods(selection.every_run)]
     arranged.sort(key=lambda part: parts.match_index(order, part.group.method))

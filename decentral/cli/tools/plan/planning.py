@@ -254,11 +254,17 @@ def _plan(options: PlanOptions) -> Plan:
         return result
     if target is None:
         return replace(result, best=config_of(base, ranked[0].candidate))
-    found, run_steps = Search(base, target, options).fastest(ranked)
+    return _with_search(result, base, target, options)
+
+
+def _with_search(plan: Plan, base: dict[str, Any], target: Target, options: PlanOptions) -> Plan:
+    """Return `plan` with the results of training its candidates on the config `base`."""
+    found, run_steps = Search(base, target, options).fastest(plan.estimates)
     best = None
     if found[0].time_s is not None:
         best = override(config_of(base, found[0].candidate), {"optimizer.lr": found[0].lr})
-    return replace(result, best=best, target=target, found=found, worker_steps=run_steps * workers)
+    worker_steps = run_steps * plan.cluster.workers
+    return replace(plan, best=best, target=target, found=found, worker_steps=worker_steps)
 
 
 def _read_task(
