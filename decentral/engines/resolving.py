@@ -86,10 +86,8 @@ class Resolved:
     @property
     def epoch_steps(self) -> int | None:
         """The number of steps of an epoch, or None if it is unknown."""
-        config = self.config
-        return config.steps_per_epoch or steps_for_samples(
-            config, self.split.samples, self.initial_workers
-        )
+        config, samples = self.config, self.split.samples
+        return config.steps_per_epoch or steps_for_samples(config, samples, self.initial_workers)
 
 
 def resolve(

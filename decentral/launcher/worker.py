@@ -192,6 +192,7 @@ class Worker:
                 batches, partial(send, kind="batches", worker=self.number, drawn=self._drawn)
             )
         gate = self._launched.rendezvous.heartbeat.gate
+        record_every = request.config.record.every
         idle = 0  # consecutive batches without an optimizer step
         while peers.steps < steps:
             step = peers.steps
@@ -205,9 +206,7 @@ class Worker:
             yield step, next(batches)
             peers.end_step()
             idle = 0 if peers.steps > step else idle + 1
-            if not idle and (
-                peers.steps % request.config.record.every == 0 or peers.steps == steps
-            ):
+            if not idle and (peers.steps % record_every == 0 or peers.steps == steps):
                 self._record(peers)
             if idle > MAX_IDLE_BATCHES:
                 raise UserError(
@@ -241,7 +240,7 @@ class Worker:
     def _pause_to_save(
         self, peers: ElasticPeers, begin_saving: Callable[[], Saving]
     ) -> Saving | None:
-        """Begin the checkpoint for which the driver has closed the gate, and then reopen that."""
+        """Begin the checkpoint for which the driver has closed the gate, and reopen the gate."""
         began = time.monotonic()
         if self._request.config.checkpoint.is_periodic:
             saving = begin_saving()

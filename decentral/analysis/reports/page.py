@@ -29,7 +29,7 @@ from decentral.analysis.reports.tables import (
 from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.curves import Chart
 from decentral.analysis.results.final_results import Results
-from decentral.analysis.results.groups import by_method, differing, short
+from decentral.analysis.results.groups import by_method, differing, runs_of, short
 from decentral.topology.draw import FRAME
 from decentral.utils.masking import masked
 from decentral.utils.version import VERSION
@@ -72,7 +72,7 @@ def html(
     script = files.joinpath("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     groups = results.groups
-    runs = [run for group in groups for run in group.runs]
+    runs = runs_of(groups)
     keys = differing([group.config for group in groups])
     others = [column for column in results.columns if column is not results.main]
     changed = [

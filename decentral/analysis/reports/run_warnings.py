@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, runs_of
 from decentral.analysis.results.runs import sweeps_of
 
 MAX_LINES = 20  # warnings of runs that a report lists
@@ -15,7 +15,7 @@ def collect(groups: Sequence[Group]) -> list[str]:
     The sweeps' warnings come first. Each distinct warning of a run follows once, prefixed with the
     labels of the groups in which it occurred.
     """
-    runs = [run for group in groups for run in group.runs]
+    runs = runs_of(groups)
     labels_of: dict[str, dict[str, None]] = {}
     for group in groups:
         for run in group.runs:

@@ -13,7 +13,7 @@ import numpy as np
 from decentral.analysis.results import columns as names
 from decentral.analysis.results import transient, worker_noise
 from decentral.analysis.results.final_results import Cell, Results
-from decentral.analysis.results.groups import Group, short, value_of
+from decentral.analysis.results.groups import Group, runs_of, short, value_of
 from decentral.analysis.results.runs import Run, listed_methods
 from decentral.analysis.results.scores import Column, bound_notes
 from decentral.analysis.results.statistics import LEVEL, Comparison
@@ -76,7 +76,7 @@ def settings_columns(results: Results) -> dict[str, list[str]]:
         f"picked {key.removeprefix('optimizer.')}": [value_text(group, key) for group in groups]
         for key in sorted(results.picked)
     }
-    if any(run.budget for group in groups for run in group.runs):
+    if any(run.budget for run in runs_of(groups)):
         columns["steps"] = [_range([run.steps for run in group.shown]) for group in groups]
     return columns
 
@@ -122,7 +122,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     texts["runs"] = [group.status for group in results.groups]
     is_main_shown = any(column is results.main for column in shown)
     table = [*texts.items(), *settings_columns(results).items()]
-    budgeted = {run.budget.column for group in results.groups for run in group.runs if run.budget}
+    budgeted = {run.budget.column for run in runs_of(results.groups) if run.budget}
     best = set()
     for column in shown:
         # Workers that agree less fit their local data better, so the lowest `loss` is not the best.

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, recorded_columns, runs_of
 from decentral.analysis.results.runs import BEST
 from decentral.core.coordinator.columns import BEFORE_AVERAGE, CONSENSUS, LOSS_PART, ROUNDS
 from decentral.errors import UserError
@@ -125,13 +125,9 @@ def title(column: str, groups: Sequence[Group] = ()) -> str:
     return metric if is_implied else f"{metric}, {SUFFIX_TITLES[suffix]}"
 
 
-def _is_recorded(column: str, groups: Sequence[Group]) -> bool:
-    return any(column in run.columns for group in groups for run in group.runs)
-
-
 def is_ema(column: str, groups: Sequence[Group]) -> bool:
     """Return whether a column measures the moving average, and not a user's metric of that name."""
-    return any(column in run.ema_columns for group in groups for run in group.runs)
+    return any(column in run.ema_columns for run in runs_of(groups))
 
 
 def without_ema(column: str, groups: Sequence[Group]) -> str:
@@ -145,7 +141,7 @@ def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
         return False
     if column.startswith(LOSS_PART):  # as in evaluations, for a part may be an accuracy
         column = f"eval_{column.removeprefix(LOSS_PART)}"
-    runs = [run for group in groups for run in group.runs if column in run.columns]
+    runs = [run for run in runs_of(groups) if column in run.columns]
     stored = {direction_of(column, run.directions) for run in runs if run.directions} - {None}
     return None if len(stored) > 1 else next(iter(stored), direction_of(column, {}))
 
@@ -159,7 +155,7 @@ def is_local_model_metric(column: str, groups: Sequence[Group] = ()) -> bool:
     if suffix not in SUFFIX_TITLES or is_monitor(column):
         return False
     is_built_in = metric in ("eval_loss", "eval_accuracy", "own_loss", "own_accuracy")
-    return suffix == "workers" or is_built_in or _is_recorded(f"{metric}_workers", groups)
+    return suffix == "workers" or is_built_in or f"{metric}_workers" in recorded_columns(groups)
 
 
 def is_worker_metric(column: str, groups: Sequence[Group] = ()) -> bool:
@@ -192,7 +188,7 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     Axes (such as `step`) and settings (such as `lr`) are excluded. MONITORS and optional statistics
     over workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
     """
-    runs = [run for group in groups for run in group.runs]
+    runs = runs_of(groups)
     names = {
         name
         for run in runs
@@ -215,14 +211,14 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
 
 def monitors(groups: Sequence[Group]) -> list[str]:
     """Return the MONITORS and the parts of the training loss that any run has recorded."""
-    columns = [item for group in groups for run in group.runs for item in run.columns.items()]
+    columns = [item for run in runs_of(groups) for item in run.columns.items()]
     recorded = {name for name, values in columns if is_monitor(name) and np.isfinite(values).any()}
     return [name for name in MONITORS if name in recorded] + sorted(recorded - {*MONITORS})
 
 
 def changing(groups: Sequence[Group]) -> list[str]:
     """Return the recorded settings, such as `lr` or `period`, that change during any run."""
-    columns = [item for group in groups for run in group.runs for item in run.columns.items()]
+    columns = [item for run in runs_of(groups) for item in run.columns.items()]
     changing = {name for name, values in columns if len(np.unique(values[np.isfinite(values)])) > 1}
     return [name for name in SETTINGS if name in changing]
 

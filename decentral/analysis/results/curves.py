@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.analysis.results import columns as names
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, recorded_columns
 from decentral.analysis.results.runs import MAX_MAGNITUDE, Run
 from decentral.records.run_directory import DISTANCE, GAP
 
@@ -185,7 +185,7 @@ def axes(groups: Sequence[Group]) -> list[names.Axis]:
 
     Wall-clock time is omitted if all runs were simulated.
     """
-    recorded = {name for group in groups for run in group.runs for name in run.columns}
+    recorded = recorded_columns(groups)
     if all(group.config["engine"] == "sim" for group in groups):
         recorded.discard("time_s")
     return [axis for axis in names.AXES if axis.column in recorded]

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from decentral.analysis.results import columns as names
 from decentral.analysis.results import conditions, phases, ranking, transient
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, runs_of
 from decentral.analysis.results.runs import BEST, Run
 from decentral.analysis.results.scores import Column, cost, final_column
 from decentral.analysis.results.statistics import Comparison, comparable_means, corrected
@@ -131,7 +131,7 @@ def final_results(
         is_baseline_named: Whether the user has chosen `baseline`.
     """
 
-    optional = (name for group in groups for run in group.runs for name in run.asked)
+    optional = (name for run in runs_of(groups) for name in run.asked)
     asked = {*asked, *(name for name in optional if name.startswith(BEST))}
     measured = names.measured(groups, asked)
     columns = [final_column(column, groups) for column in measured]

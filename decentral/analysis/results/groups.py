@@ -97,6 +97,16 @@ class Group:
         return ", ".join([f"{len(self.finished)} of {len(self.runs)} finished", *counts])
 
 
+def runs_of(groups: Iterable[Group]) -> list[Run]:
+    """Return the runs of all `groups`."""
+    return [run for group in groups for run in group.runs]
+
+
+def recorded_columns(groups: Iterable[Group]) -> set[str]:
+    """Return the columns that any run of the `groups` has recorded."""
+    return {name for run in runs_of(groups) for name in run.columns}
+
+
 def flat(config: Config, omitted: Collection[str] = ()) -> dict[str, Any]:
     """Flatten a config to dotted keys, omitting null values and the keys in `omitted`."""
     leaves: dict[str, Any] = {}

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from decentral.analysis.results.columns import at_record, is_worker_metric
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, recorded_columns, runs_of
 from decentral.analysis.results.runs import Run
 
 
@@ -52,7 +52,7 @@ def aligned(runs: Sequence[Run]) -> list[Run]:
 
 def superseded(groups: Sequence[Group], shown: Collection[str]) -> list[str]:
     """Return the recorded columns whose counterparts at the other phase are `shown` instead."""
-    recorded = {name for group in groups for run in group.runs for name in run.columns}
+    recorded = recorded_columns(groups)
     quantities = {*map(at_record, shown)}
     return sorted(name for name in recorded - {*shown} if at_record(name) in quantities)
 
@@ -65,7 +65,7 @@ def warnings(groups: Sequence[Group], shown: Collection[str]) -> Iterator[str]:
         for group in groups
         if group.config["engine"] != "launch" and any(map(_has_period, group.runs))
     ]
-    runs = [run for group in periodic for run in group.runs]
+    runs = runs_of(periodic)
     columns = [name for name in shown if _depends_on_phase(name, periodic)]
     if not columns:
         return
@@ -84,7 +84,7 @@ def _depends_on_phase(column: str, groups: Sequence[Group]) -> bool:
     """Return whether `groups` have measured how workers differ at the steps of the records."""
     if column == "loss" or at_record(column) != column or not is_worker_metric(column, groups):
         return False
-    return any(column in run.columns for group in groups for run in group.runs)
+    return column in recorded_columns(groups)
 
 
 def _first_step(run: Run, column: str) -> float:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from decentral.analysis.results import alike
 from decentral.analysis.results.conditions import Contest
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, runs_of
 from decentral.analysis.results.judging import judged
 from decentral.analysis.results.ranking import are_equal, loss_column, rank
 from decentral.analysis.results.scores import Column, final_column
@@ -130,7 +130,7 @@ def answer_of(groups: Sequence[Group], contest: Contest, criterion: Column, main
     rivals = [row for row in ranked[1:] if criterion is main or row in entrants.values()]
     family = corrected([t_test(groups[row], groups[ranked[0]], main) for row in rivals])
     tests = {row: test for row, test in zip(rivals, family, strict=True) if test is not None}
-    runs = [run for group in groups for run in group.runs]
+    runs = runs_of(groups)
     loss = judged(loss_column(runs), groups, runs)
     standings = []
     for row in entrants.values():

@@ -3,12 +3,12 @@
 from collections.abc import Collection, Sequence
 
 from decentral.analysis.results.columns import SUFFIX_TITLES
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, runs_of
 
 
 def explanation(groups: Sequence[Group], columns: Collection[str]) -> str:
     """Return a message if one of `columns`, such as `eval_accuracy_worst`, has such noise."""
-    sizes = [run.worker_test for group in groups for run in group.runs if run.worker_test]
+    sizes = [run.worker_test for run in runs_of(groups) if run.worker_test]
     suffixes = tuple(f"_{suffix}" for suffix in SUFFIX_TITLES)
     if not sizes or not any(c.startswith("eval_") and c.endswith(suffixes) for c in columns):
         return ""

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, runs_of
 from decentral.analysis.results.judging import judged
 from decentral.analysis.results.ranking import loss_column, rank
 from decentral.analysis.results.runs import Run
@@ -69,7 +69,7 @@ def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
 
 def worths_of(groups: Sequence[Group], all_runs: Sequence[Run]) -> Worths:
     """Compare `groups` with the one-machine runs among `all_runs`, on the seeds that they share."""
-    runs = [run for group in groups for run in group.runs]
+    runs = runs_of(groups)
     references = [run for run in all_runs if run.point.length and run.is_picked]
     loss = judged(loss_column(runs), groups, [*runs, *references])
     by_length: dict[tuple[object, float], list[Run]] = defaultdict(list)

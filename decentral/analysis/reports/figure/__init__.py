@@ -4,19 +4,17 @@
 the same numbers as a table. `decentral.analysis.reports.plot` does the drawing.
 """
 
-import inspect
 import re
-from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 
-from decentral.analysis.reports import grids, looks, tables
+from decentral.analysis.reports import looks, tables
 from decentral.analysis.reports.figure import parts
 from decentral.analysis.reports.figure.parts import CurvePart
 from decentral.analysis.reports.figure.selection import (
@@ -31,10 +29,10 @@ from decentral.analysis.reports.figure.selection import (
 )
 from decentral.analysis.reports.figure.table import table
 from decentral.analysis.reports.grids import METHOD, value
-from decentral.analysis.results import choice, columns, curves, groups, phases, runs, worker_noise
+from decentral.analysis.results import choice, columns, curves, groups
 from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.curves import Curve
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, recorded_columns, runs_of
 from decentral.analysis.results.runs import Run, listed_methods
 from decentral.analysis.results.scores import Column, bound_notes
 from decentral.config.options import choose
@@ -462,12 +460,11 @@ def _known_axes(run_groups: Sequence[Group], x: str, y: str) -> dict[str, Axis]:
         UserError: If `x` is neither an axis nor a config key, or `y` has no finite value.
     """
     known = known_columns(run_groups)
-    shown = [run for group in run_groups for run in group.runs]
     if x == WORKER:
         known[WORKER] = Axis(WORKER, WORKER, "share of the workers", "number")
-        known |= axes_of(sorted({name for run in shown for name in run.workers}))
+        known |= axes_of(sorted({name for run in runs_of(run_groups) for name in run.workers}))
     if x not in parts.keys(run_groups) | known:
         choose(parts.differing(run_groups) | known, x, "--x", "key or column")
-    if y not in known and any(y in run.columns for run in shown):
+    if y not in known and y in recorded_columns(run_groups):
         raise UserError(f"no run has a finite {y}", "--y")
     return known

@@ -17,7 +17,7 @@ from decentral.analysis.results import (
     worker_noise,
 )
 from decentral.analysis.results.columns import Axis
-from decentral.analysis.results.groups import Group
+from decentral.analysis.results.groups import Group, recorded_columns, runs_of
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.scores import Column, cost
 from decentral.errors import UserError
@@ -145,13 +145,13 @@ def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Co
 def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:
     """Return the plottable columns by name, including aliases such as `bytes` and `time`."""
     axes = curves.axes(run_groups)
-    recorded = {name for group in run_groups for run in group.runs for name in run.columns}
+    recorded = recorded_columns(run_groups)
     names = [
         *columns.measured(run_groups),
         *columns.monitors(run_groups),
         *(name for name in columns.SETTINGS if name in recorded),
     ]
-    asked = {name for group in run_groups for run in group.runs for name in run.asked}
+    asked = {name for run in runs_of(run_groups) for name in run.asked}
     names += [name for name in sorted(asked) if name not in names]
     by_name, by_column = ({getattr(a, of): a for a in axes} for of in ("name", "column"))
     if "rounds_closed" in recorded:  # recorded by sites

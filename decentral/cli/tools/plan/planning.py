@@ -36,7 +36,6 @@ from decentral.cli.tools.plan.language_models import (
 from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.cli.tools.plan.search import Found, Search, Target, config_of
 from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, TIME_TOLERANCE, mildest
-from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import find_files, load, override, to_yaml
 from decentral.config.schema import Config
 from decentral.engines.experiment import Experiment, build
@@ -300,8 +299,7 @@ def _read_task(
     if options.epochs:
         batch = workers * config.task.batch_size * config.gradient.accumulate
         known["batch"] = options.batch or batch
-        epoch = config.steps_per_epoch or steps_for_samples(config, experiment.split.samples)
-        known["samples"] = options.samples or batch * (epoch or 0)
+        known["samples"] = options.samples or batch * (experiment.epoch_steps or 0)
         if not known["samples"]:
             raise UserError("is needed with --epochs for this task; set it", "--samples")
     for key in config.model_dump(include={*UNESTIMATED_KEYS}, exclude_defaults=True):
