@@ -500,7 +500,7 @@ def test_a_global_average_ends_a_segment(name):
     queue = queue_of(nx.cycle_graph(N))
     async_events = queue.run(4)
     before = replica_of(name, OwnSteps())
-    before.run(segment(0, 4, async_events))
+    before.run_steps(segment(0, 4, async_events))
     report = replica.run_steps(segment(0, 4, async_events, global_average=True, record=True))
     mean = before.x.mean(0)
     np.testing.assert_allclose(replica.x, mean.expand(N, D), rtol=1e-13)
@@ -518,7 +518,7 @@ def test_state_survives_a_checkpoint(name):
     queue = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1])
     first, second = queue.run(5), queue.run(9)
     whole = replica_of(name, OwnSteps(), make)
-    whole.run(segment(0, 5, first))
+    whole.run_steps(segment(0, 5, first))
     resumed = replica_of(name, OwnSteps(), make)
     resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
     for replica in (whole, resumed):

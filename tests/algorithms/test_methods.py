@@ -99,7 +99,7 @@ def test_state_survives_a_checkpoint(name):
     second.load_state_dict(first.state_dict())
     for step in range(4, 7):
         everyone = algorithm.schedule.next_average(step) == step
-        second.run(Segment(step, step + 1, algorithm.between, everyone, False))
+        second.run_steps(Segment(step, step + 1, algorithm.between, everyone, False))
         if everyone:
             algorithm.schedule.observe(step, 1.0, second.lr)
     np.testing.assert_allclose(second.x, whole.x, rtol=1e-12)

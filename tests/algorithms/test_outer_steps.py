@@ -126,7 +126,7 @@ def test_a_message_in_flight_survives_a_checkpoint(wire, steps):
     assert first.in_flight
     second = replica_of(streaming(**options), Quadratic())
     second.load_state_dict(first.state_dict())
-    second.run(Segment(steps, 12, Averaging.NOBODY, False, record=False))
+    second.run_steps(Segment(steps, 12, Averaging.NOBODY, False, record=False))
     np.testing.assert_allclose(second.x, whole.x, rtol=1e-12)
 
 
@@ -252,7 +252,7 @@ def test_between_neighbours_a_message_in_flight_survives_a_checkpoint(name, wire
     assert first.in_flight
     second = replica_of(algorithm, Quadratic(N + 1), topology)
     second.load_state_dict(first.state_dict())
-    second.run(Segment(7, 12, algorithm.between, False, record=False))
+    second.run_steps(Segment(7, 12, algorithm.between, False, record=False))
     np.testing.assert_allclose(second.x, whole.x, rtol=1e-12)
 
 

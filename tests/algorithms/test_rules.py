@@ -343,7 +343,7 @@ def test_relay_restarts_after_a_global_average():
     after.parameters.copy_(problem.parameters)
     fresh = replica_of(PRESETS["relay_sgd"](), after, topologies.build(N, "path"))
     replica.run_steps(Segment(3, 7, Averaging.NEIGHBOURS, False, False))
-    fresh.run(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
+    fresh.run_steps(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
     np.testing.assert_allclose(replica.x, fresh.x, rtol=1e-13)
 
 

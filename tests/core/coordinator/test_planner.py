@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import decentral
-from decentral.core.coordinator.planner import NormTest
+from decentral.core.coordinator.norm_test import NormTest
 from decentral.core.segment import Batches
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
