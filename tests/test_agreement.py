@@ -50,7 +50,7 @@ def run_worker(rank, config, port, _):
     worker.rendezvous()
     engine: Any = OneProcess(worker, config["workers"])
     records = list(RunCoordinator(experiment, engine).records())
-    return records, worker._replica.x.numpy(), arrays_of(engine.average_model())
+    return records, worker.replica.x.numpy(), arrays_of(engine.average_model())
 
 
 def on_processes(config):

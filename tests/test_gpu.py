@@ -25,6 +25,7 @@ from decentral.core.comm import BLOCK_BYTES
 from decentral.core.mixing import Mixing
 from decentral.core.segment import Averaging, Segment
 from decentral.core.stacked import StackedComm
+from decentral.engines.cluster.calls import training
 from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
@@ -361,8 +362,8 @@ def worked(rank, ports, configs, devices):
     for port, config in zip(ports, configs, strict=True):
         loaded = load(config | {"engine": "ray"})
         worker = joined_worker(loaded, port, rank, devices[rank])
-        worker.run([*segments(build(loaded).algorithm, STEPS)])
-        replica, group = worker._replica, worker._comm.transport.group
+        training.run_segments(worker, [*segments(build(loaded).algorithm, STEPS)])
+        replica, group = worker.replica, worker.comm.transport.group
         assert replica.x.device.type == devices[rank]
         used = "nccl" if torch.device("cuda") in group._device_types else "gloo"
         ends.append((replica.x.cpu().numpy(), replica.buffers.cpu().numpy(), used))
@@ -443,7 +444,7 @@ def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told, said
 
 
 def _device(worker):
-    return worker._model.device
+    return worker.model.device
 
 
 def _parent(worker):
@@ -507,10 +508,10 @@ def stepped(rank, port):
         torch.cuda.synchronize()
         torch.cuda.reset_peak_memory_stats()
         before = torch.cuda.memory_allocated()
-        worker.run([Segment(step, step + 1, between, False, record=False)])
+        training.run_segments(worker, [Segment(step, step + 1, between, False, record=False)])
         torch.cuda.synchronize()
         peaks.append(torch.cuda.max_memory_allocated() - before)
-    return peaks[1:], 4 * worker._replica.x.numel()
+    return peaks[1:], 4 * worker.replica.x.numel()
 
 
 def test_a_step_with_an_exchange_takes_no_more_than_that_beside_the_local_step():

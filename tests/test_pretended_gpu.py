@@ -34,6 +34,7 @@ from decentral.core.averaging.models import Models
 from decentral.core.comm import PeerError
 from decentral.core.mixing import Mixing
 from decentral.core.segment import Averaging, Segment
+from decentral.engines.cluster.calls import training
 from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.network import copy_queue
@@ -283,14 +284,16 @@ def streams(rank, port, config):
     """Those in which an asynchronous worker uses its gradients, and in which it averages."""
     worker, seen = joined_worker(config, port, rank, "cuda"), {"finish": set(), "meet": set()}
     for name, streams in seen.items():
-        call = getattr(worker._replica, name)
+        call = getattr(worker.replica, name)
 
         def noting(*arguments, call=call, streams=streams):
             streams.add(torch.cuda.current_stream().stream_id)
             return call(*arguments)
 
-        setattr(worker._replica, name, noting)
-    [report], error = worker.run([Segment(0, 20, Averaging.NEIGHBOURS, True, record=True)])
+        setattr(worker.replica, name, noting)
+    [report], error = training.run_segments(
+        worker, [Segment(0, 20, Averaging.NEIGHBOURS, True, record=True)]
+    )
     assert error is None
     assert np.isfinite(report.loss).all()
     return seen["finish"], seen["meet"]
@@ -526,7 +529,7 @@ def test_no_nccl_work_stays_pending_beside_fsdp():
 def records_on_gpus(rank, config, port):
     worker = joined_worker(config, port, rank, "cuda")
     engine = OneProcess(worker, config.workers)
-    return [*RunCoordinator(worker._experiment, engine).records()][-1]
+    return [*RunCoordinator(worker.experiment, engine).records()][-1]
 
 
 @pytest.mark.parametrize(("workers", "seed"), [(n, seed) for n in (3, 5) for seed in range(25)])
@@ -551,8 +554,8 @@ def launched_in_buckets(rank, config, port):
     worker = joined_worker(config, port, rank, "cuda")
     calls = []
     watch_nccl(calls.append)
-    worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
-    return [(call.name, call.elements) for call in calls], worker._replica.x.cpu().numpy()
+    training.run_segments(worker, [Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
+    return [(call.name, call.elements) for call in calls], worker.replica.x.cpu().numpy()
 
 
 def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_parameters():
@@ -583,8 +586,8 @@ def quantized_in_buckets(rank, config, port):
         patch.setattr(gradient_buckets, "MAX_BUCKET_BYTES", 8)
         worker = joined_worker(config, port, rank, "cuda")
         patch.setattr(torch.Tensor, "backward", counting)
-        worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
-    return counts, worker._replica.x.cpu().numpy()
+        training.run_segments(worker, [Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
+    return counts, worker.replica.x.cpu().numpy()
 
 
 @pytest.mark.parametrize("backend", ["gloo", "auto"])

@@ -28,6 +28,7 @@ from torch import Tensor, nn
 import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
+from decentral.engines.cluster.calls import training
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.worker import ClusterWorker
 from tests.helpers import pretended_gpu
@@ -128,7 +129,7 @@ def task(workers: int, seed: int, layers: int, width: int, folder: str) -> decen
     """Build the task. In a worker, also start logging, and end the process if the driver asks."""
     if not Path(folder, f"driver-{os.getpid()}").exists():
         PeakLog(folder, "worker").watch(ClusterWorker, WORKER_PHASES)
-        run = ClusterWorker.run
+        run = training.run_segments
 
         def run_or_die(*args: Any) -> Any:
             try:
@@ -137,7 +138,7 @@ def task(workers: int, seed: int, layers: int, width: int, folder: str) -> decen
                 return run(*args)
             os._exit(1)
 
-        ClusterWorker.run = wraps(run)(run_or_die)
+        training.run_segments = wraps(run)(run_or_die)
     x = torch.randn(4 * workers, width)
     return decentral.Task(mlp(layers, width), squared_error, (x, x), (x, x))
 

@@ -59,7 +59,9 @@ class Sender(Protocol):
 
     sends_models: bool
 
-    def step_and_send(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage: ...
+    def pending_average(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage: ...
+
+    def step_in_parts(self, replica: Replica, average: PendingAverage) -> None: ...
 
     def send_gradient(
         self, replica: Replica, average_whole_: Callable[[Tensor], None]
@@ -244,12 +246,17 @@ class Replica:
         """
         sender = self._options.sender
         averages = self.averaging is not Averaging.NOBODY and self.comm.n > 1 and self.x.numel() > 0
-        if sends and averages and correction is None and sender is not None and sender.sends_models:
-            encoded = self._averages.get(self.averaging)
-            self._started = sender.step_and_send(self, encoded)
-            return self._started
-        self.start_local_step(correction)()
-        return None
+        if not (sends and averages and correction is None and sender and sender.sends_models):
+            self.start_local_step(correction)()
+            return None
+        average = sender.pending_average(self, self._averages.get(self.averaging))
+        if len(average.parts) > 1:
+            sender.step_in_parts(self, average)
+        else:
+            self.start_local_step()()
+            average.send(average.parts[0])
+        self._started = average
+        return average
 
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient now, and return a function that takes the optimizer step later.

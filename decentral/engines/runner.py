@@ -356,7 +356,7 @@ def _execute(
             experiment.unread_data.restore()
             loop = TrainingLoop(coordinator, engine, output, watcher, callbacks)
             try:
-                outcome, model = loop.run()
+                outcome, model = loop.to_the_end()
             except BaseException:
                 with suppress(RunError):  # the first error is the one to report
                     output.save_best()

@@ -6,6 +6,7 @@ message is the case with one part. algorithms/early_sending.py decides which run
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import cast
 
@@ -33,7 +34,7 @@ class StepSender:
     Args:
         gradient: The worker's gradient.
         sends_early: `SendingPlan.sends_early`, which says when a message leaves in parts.
-        sends_models: Whether the replica may call `step_and_send`.
+        sends_models: Whether the replica may call `pending_average`.
         bits: The bits to which the method quantizes its messages, or None.
     """
 
@@ -48,26 +49,17 @@ class StepSender:
         self._sends_early = sends_early
         self.sends_models = sends_models
         self._bits: MessageBits | None = bits
-        self._has_stepped = False
+        self._steps = 0  # that have sent the model
 
-    def step_and_send(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage:
-        """Take a local step, and send the new x. The average overwrites the gradient.
+    def pending_average(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage:
+        """Return this step's average of x, which overwrites the gradient. Nothing is sent yet.
 
         Args:
             replica: The replica, whose workers have equal weights and average in this step.
             encoded: The quantized average to take, or None for an exact one.
         """
         average = self._average_of_model(replica, encoded)
-        if len(average.parts) == 1:
-            replica.start_local_step()()
-            average.send(average.parts[0])
-        else:
-            optimizer = cast(WorkerOptimizer, replica.local_optimizer)
-            is_first = not self._has_stepped
-            step = RangeStep(optimizer.optimizer, replica.x, self._gradient.value, is_first)
-            self._compute_and_send(replica, average, partial(_step_range, optimizer, step))
-            step.finish()
-        self._has_stepped = True
+        self._steps += 1
 
         def finish() -> None:
             average.finish()
@@ -75,6 +67,14 @@ class StepSender:
                 self._gradient.free()
 
         return average._replace(finish=finish)
+
+    def step_in_parts(self, replica: Replica, average: PendingAverage) -> None:
+        """Take a local step, and send each part of the new x as soon as it has stepped."""
+        optimizer = cast(WorkerOptimizer, replica.local_optimizer)
+        step = RangeStep(optimizer.optimizer, replica.x, self._gradient.value, self._steps == 1)
+        with self._sending(replica, average, partial(_step_range, optimizer, step)):
+            replica.gradient()
+        step.finish()
 
     def send_gradient(
         self, replica: Replica, average_whole_: Callable[[Tensor], None]
@@ -96,7 +96,8 @@ class StepSender:
             tensors = replica.models()._replace(x=value, anchor=value[:0])
             quantized = MeanInParts(bits, tensors, parts, comm, average_whole)
             average = PendingAverage(parts, quantized.send, quantized.finish)
-        self._compute_and_send(replica, average)
+        with self._sending(replica, average):
+            replica.gradient()
         return average.finish
 
     def _average_of_model(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage:
@@ -142,10 +143,10 @@ class StepSender:
             return [slice(each[-1].start, each[0].stop) for each in merge_buckets(ranges)]
         return ranges
 
-    def _compute_and_send(
+    def _sending(
         self, replica: Replica, average: PendingAverage, step: Callable[[slice], None] | None = None
-    ) -> None:
-        """Compute the gradient. Take `step` in each range once it is final, and send the parts."""
+    ) -> AbstractContextManager[None]:
+        """Return a context that takes `step` in each range with a final gradient, and sends it."""
         by_start = {part.start: part for part in average.parts}
 
         def on_range(place: slice) -> None:
@@ -155,8 +156,7 @@ class StepSender:
                 average.send(by_start[place.start])
 
         waits = _comm_of(replica).transport.stopwatch
-        with self._gradient.releasing(on_range, waits, changes_parameters=step is not None):
-            replica.gradient()
+        return self._gradient.releasing(on_range, waits, changes_parameters=step is not None)
 
 
 def _step_range(optimizer: WorkerOptimizer, step: RangeStep, place: slice) -> None:

@@ -63,7 +63,7 @@ def config(**changes):
 def plain_loop(config, before_step=lambda model, step: None, make_optimizer=None):
     """Return the mean of the flat parameters after Local SGD or DDP with torch's optimizers."""
     experiment = build(config)
-    task, accumulate, n = experiment.task, config.gradient.accumulate, config.workers
+    task, accumulate, n = experiment.given, config.gradient.accumulate, config.workers
     count = n if config.algorithm.name == "local_sgd" else 1
     models = [copy.deepcopy(task.model).double() for _ in range(count)]
 

@@ -98,7 +98,7 @@ class OneProcess:
         self._worker, self.members = worker, tuple(range(workers))
         machines = dict.fromkeys(self.members, LOCAL)
         self._shared = SharedEvaluation(
-            worker._experiment, self._call, lambda: machines, lambda *_: []
+            worker.experiment, self._call, lambda: machines, lambda *_: []
         )
         self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
         self.evaluate_workers = self._shared.evaluate_workers

@@ -274,10 +274,10 @@ def on_process(rank, config, port, pauses):
     with mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1):
         worker = joined_worker(config, port, rank)
     if pauses:
-        run_with_pauses(worker._replica, [worker._model], config.steps)
+        run_with_pauses(worker.replica, [worker.model], config.steps)
     else:
-        list(RunCoordinator(worker._experiment, OneProcess(worker, config.workers)).records())
-    return worker._replica.x.numpy()
+        list(RunCoordinator(worker.experiment, OneProcess(worker, config.workers)).records())
+    return worker.replica.x.numpy()
 
 
 def on_processes(config, pauses=False):

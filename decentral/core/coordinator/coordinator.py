@@ -98,7 +98,7 @@ class Coordinator:
         with self.times.counting("recovery"):
             self._membership.update(self.step, self._planner.next_batch)
         self._plan_segments()
-        for segment, report in self._run_planned_segments():
+        for segment, report in self._take_planned():
             record = self._record_if_due(segment, report)
             members = self._engine.members
             self._planner.learn(segment, report, len(members), self._plan.topology_of(members))
@@ -118,7 +118,7 @@ class Coordinator:
             )
             self._segments.append(self._clock.prepare(segment))
 
-    def _run_planned_segments(self) -> Iterator[tuple[Segment, Report]]:
+    def _take_planned(self) -> Iterator[tuple[Segment, Report]]:
         """Run the queued segments, yield each with its report, and measure the time of a step."""
         first_step = self.step
         known_failures = len(self.failures)

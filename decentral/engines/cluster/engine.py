@@ -4,7 +4,8 @@ The driver requests the same segments of the run from all workers. If some worke
 the remaining workers finish the segments together.
 
     startup.py            starts the workers, through worker_start.py
-    worker.py             a worker in its process: trains, and joins a rendezvous after a failure
+    worker.py             a worker in its process, which joins a rendezvous after a failure
+    calls/                what the driver asks of it: to train, to evaluate and to save
     shared_evaluation.py  evaluates and fetches the averaged model, through worker_evaluation.py
     transfers.py          makes the workers write and read checkpoints, through worker_files.py
     file_relay.py         passes those files through the driver, if storage_access.py requires it
@@ -28,6 +29,7 @@ from torch import Tensor, nn
 from decentral.core.coordinator.failures import Failure
 from decentral.core.data_order import DataOrder
 from decentral.core.segment import Report, Segment, merge_processes, merge_workers
+from decentral.engines.cluster.calls import evaluating, training
 from decentral.engines.cluster.evaluation_suspects import Position, position_key
 from decentral.engines.cluster.poison_samples import PoisonSamples
 from decentral.engines.cluster.processes.call_errors import converting_ray_errors
@@ -58,7 +60,7 @@ from decentral.tasks import Stream
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 Orders = dict[int, DataOrder]  # by the first step to which each applies
-# The result of `ClusterWorker.run` in each process of each worker.
+# The result of `training.run_segments` in each process of each worker.
 Answers = dict[int, list[tuple[list[Report], StepError | None]]]
 
 
@@ -215,7 +217,7 @@ class RayEngine(RunEngine):
         """
         if not self._reports and self._error is None:
             try:
-                self._run_segments([segment, *ahead])
+                self._queue_reports([segment, *ahead])
             except WorkerError as error:
                 self._error = error  # workers may have taken steps that no report covers
                 raise
@@ -225,7 +227,7 @@ class RayEngine(RunEngine):
         self._reported = self._reports[0].stop
         return self._reports.popleft()
 
-    def _run_segments(self, segments: Sequence[Segment]) -> None:
+    def _queue_reports(self, segments: Sequence[Segment]) -> None:
         """Run the step ranges in `segments` in one remote call, and queue a report for each range.
 
         A range gets no report unless all surviving workers finished it. An error in a worker's code
@@ -267,7 +269,7 @@ class RayEngine(RunEngine):
             group.write_note(NEXT_BATCH, str(segments[-1].batches_of(stop, accumulate).start))
         try:
             answers = self._call_members(
-                ClusterWorker.run,
+                training.run_segments,
                 segments,
                 group.stops.ended,
                 phase="training",
@@ -372,10 +374,10 @@ class RayEngine(RunEngine):
         return [Position.decode(note) for note in notes if note]
 
     def call_evaluate(self, ema: bool) -> dict[str, float]:
-        return self._evaluation.measure(ClusterWorker.call_evaluate, ema=ema)
+        return self._evaluation.measure(evaluating.call_evaluate, ema=ema)
 
     def diagnose(self, step: int) -> dict[str, float]:
-        return self._evaluation.measure(ClusterWorker.diagnose, step)
+        return self._evaluation.measure(evaluating.diagnose, step)
 
     def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
         """Return the state_dict of the mean of the workers' models, in the tensors of `into`."""

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
+from decentral.engines.cluster.calls import evaluating
 from decentral.engines.cluster.evaluation_suspects import TEST, TRAIN, EvaluationSuspects, Position
 from decentral.engines.cluster.model_pieces import ReceivedModel
 from decentral.engines.cluster.worker import ClusterWorker
@@ -36,7 +37,7 @@ Answers = dict[int, list[Any]]  # by worker, with one value per process
 
 
 class Call(Protocol):
-    """Calls a method of `ClusterWorker` on all members, or `only` on one, and returns answers."""
+    """Calls a function of calls/ on all members, or `only` on one, and returns answers."""
 
     def __call__[*Ts, T](
         self,
@@ -182,7 +183,7 @@ class SharedEvaluation:
         )
         machines = self._members()
         try:
-            answers = self._call(ClusterWorker.evaluate, request)
+            answers = self._call(evaluating.evaluate, request)
         except WorkerError as error:
             self._note_deaths(request, machines)
             if self.suspects.suspicion is None:
@@ -244,7 +245,7 @@ class SharedEvaluation:
         known = received.checksums
         while [*self._members()] == members:
             # If no other worker is waiting, the transfer gets a longer timeout.
-            results = self._call(ClusterWorker.model_for_driver, known, only=worker).get(worker)
+            results = self._call(evaluating.model_for_driver, known, only=worker).get(worker)
             if not results:
                 break
             piece = results[0]
@@ -264,7 +265,7 @@ class SharedEvaluation:
     def _differences(self) -> dict[int, list[str]]:
         """Average if needed, and return in what each worker differs from the first worker."""
         while self._states is None or any(None in each for each in self._states.values()):
-            self._states = self._call(ClusterWorker.average, self._is_ema)
+            self._states = self._call(evaluating.average, self._is_ema)
         states = {worker: self._states[worker] for worker in self._members()}
         first = states[min(states)]
         return {worker: _differing(first, state) for worker, state in states.items()}

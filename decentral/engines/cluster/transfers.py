@@ -17,12 +17,12 @@ from typing import Any
 import ray
 
 from decentral.engines.checkpoints.shared_tensors import Digests, in_common
+from decentral.engines.cluster.calls import saving
 from decentral.engines.cluster.file_relay import FileRelay
 from decentral.engines.cluster.processes.watchdog import STALL_FACTOR
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.engines.cluster.storage_access import PHASE, StorageAccess
-from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_files import Route
 from decentral.engines.cluster.worker_start import on_worker
 from decentral.errors import StorageError, WorkerError
@@ -35,7 +35,7 @@ FIRST_CHECK_S = 30.0
 LATER_CHECK_S = 10.0
 CLEANUP_S = 1.0  # for the relay of an abandoned checkpoint to remove its partial files
 
-Call = Callable[..., dict[int, list[Any]]]  # calls a method of `ClusterWorker` on all members
+Call = Callable[..., dict[int, list[Any]]]  # calls a function of calls/ on all members
 
 
 @dataclass
@@ -96,7 +96,7 @@ class Transfers:
     def checkpoint_bytes(self) -> int:
         """Estimate the size of a checkpoint. Raise StorageError if a state cannot be saved."""
         shared = self._find_shared(None)
-        answers = self._call(ClusterWorker.file_bytes, shared, len(self._group.members))
+        answers = self._call(saving.size_of_files, shared, len(self._group.members))
         return sum(chain(*answers.values()))
 
     def save(self, storage: Storage, folder: str) -> Future[list[Written]]:
@@ -107,7 +107,7 @@ class Transfers:
         note = f"saved/{next(self._numbers)}"
         members = self._group.members
         try:
-            self._call(ClusterWorker.save, transfer.route, folder, shared, members, note)
+            self._call(saving.save, transfer.route, folder, shared, members, note)
         except BaseException:
             transfer.close_relay()
             raise
@@ -152,7 +152,7 @@ class Transfers:
         """Make each worker load its state, and wait for that. See `Engine.load`."""
         transfer = self._begin(storage, folder)
         try:
-            self._call(ClusterWorker.load, transfer.route, folder, files, sources)
+            self._call(saving.load, transfer.route, folder, files, sources)
             while True:
                 states = self._poll(transfer)
                 if transfer.error is not None:
@@ -182,7 +182,7 @@ class Transfers:
 
     def _find_shared(self, only: list[Digests] | None) -> list[Digests]:
         """Return the tensors that are equal on all workers, for each process of a worker."""
-        by_worker = self._call(ClusterWorker.digests, only).values()
+        by_worker = self._call(saving.hash_tensors, only).values()
         _raise_first_error([*chain(*by_worker)])
         return [in_common(digests) for digests in zip(*by_worker, strict=True)]
 
@@ -193,7 +193,7 @@ class Transfers:
         answers = group.ask(
             workers,
             on_worker,
-            ClusterWorker.transferred,
+            saving.transferred,
             transfer.folder,
             phase=PHASE,
             keeps_state=True,

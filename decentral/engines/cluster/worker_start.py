@@ -141,7 +141,7 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
 
 def _load(parts: Parts, processes: int) -> Loaded:
     """Call `build_again` when it is this process's turn. The worker has `processes` processes."""
-    if ":" not in parts.config.task.name:  # built-in tasks lock their downloads
+    if not parts.config.task.is_own:  # built-in tasks lock their downloads
         return build_again(parts)
     return build_in_turn(parts.lock, lambda: build_again(parts), is_collective=processes > 1)
 

@@ -19,7 +19,7 @@ class ChangeChecks:
         experiment = engine.experiment
         config = experiment.config
         has_stream = config.engine == "sim" and isinstance(experiment.task.train, Stream)
-        self.is_needed = (has_stream or has_callbacks) and ":" in config.task.name
+        self.is_needed = (has_stream or has_callbacks) and config.task.is_own
         self._suspect = "a callback or the stream" if has_stream else "a callback"
         self._coordinator = coordinator
         self._records = 0

@@ -215,7 +215,7 @@ def _output_names(experiment: Experiment) -> list[str]:
         names.append(EMA_FILE)
     if config.record.timeline:
         names.append("timeline.json")
-    if ":" in config.task.name:
+    if config.task.is_own:
         names += [task_file.NAME, frozen_file.NAME]
     return [*names, run_directory.INITIAL, "split.npz"]
 

@@ -71,7 +71,7 @@ class TrainingLoop:
         self.exit: SystemExit | None = None
         self.ema_model: nn.Module | None = None
 
-    def run(self) -> tuple[str, nn.Module]:
+    def to_the_end(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
         if self._callbacks.functions:
             self._coordinator.pause_at_records()
@@ -101,7 +101,7 @@ class TrainingLoop:
         try:
             self._check_early_stopping()  # the run may have been killed before it could finish
             if lifecycle.state is State.TRAINING:
-                self._run_segments()
+                self._follow_records()
         except Exception as error:
             if self._saver is None:
                 raise
@@ -113,7 +113,7 @@ class TrainingLoop:
         finally:
             self._times.reassign(self._uploads.seconds(), "checkpoints")
 
-    def _run_segments(self) -> None:
+    def _follow_records(self) -> None:
         try:
             for record in self._coordinator.records(self._before_evaluation):
                 self._after_segment(record)

@@ -834,7 +834,8 @@ def test_a_run_takes_the_time_of_its_plan_for_hosts(candidate, bandwidth_gbps):
             "steps": 120,
             "task": {"name": "quadratic", "dim": dim, "samples_per_worker": 1, "batch_size": 1},
             "optimizer": {"name": "sgd", "lr": 0.1},
-            "network": {"compute_ms": 5, "latency_ms": 1, "bandwidth_gbps": bandwidth_gbps},
+            "network": {"compute_ms": 5, "latency_ms": 1, "bandwidth_gbps": bandwidth_gbps}
+            | {"codec_ms": 0},
             "record": {"every": 60},
             "algorithm": {"name": candidate.method, **candidate.options},
         }

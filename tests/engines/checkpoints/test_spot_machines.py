@@ -21,6 +21,7 @@ from decentral.core.coordinator.time_split import TimeSplit, UploadDelay
 from decentral.engines.checkpoints import shared_tensors
 from decentral.engines.checkpoints.lease import Lease
 from decentral.engines.cluster import engine
+from decentral.engines.cluster.calls import saving
 from decentral.errors import RunError, StorageError, UserError, WorkerError
 from decentral.records.storage import Storage
 from decentral.training.model.changed_tensors import ChangedTensors
@@ -335,7 +336,7 @@ def test_a_slow_worker_stores_its_piece_of_the_anchor(cluster, tmp_path, monkeyp
 
     def noting(self, workers, function, *arguments, **limits):
         result = ask(self, workers, function, *arguments, **limits)
-        answers.extend(result[1] if arguments[:1] == (engine.ClusterWorker.transferred,) else ())
+        answers.extend(result[1] if arguments[:1] == (saving.transferred,) else ())
         return result
 
     monkeypatch.setattr(engine.WorkerGroup, "ask", noting)

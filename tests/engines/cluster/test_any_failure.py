@@ -16,6 +16,7 @@ from ray import exceptions
 import decentral
 from decentral.core.synchronous import SynchronousReplica
 from decentral.engines.checkpoints.checkpoints import Checkpoints
+from decentral.engines.cluster.calls import evaluating, saving, training
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.processes import call_errors
 from decentral.engines.cluster.processes.call_errors import Cause
@@ -46,11 +47,11 @@ def device_error(text):
 PHASES = {
     "start": [(ClusterWorker, "__init__", 1), (ClusterWorker, "rendezvous", 1)],
     "step": [(SynchronousReplica, "run_step", 20)],
-    "exchange": [(Transport, "start_exchange", 8), (ClusterWorker, "_barrier", 3)],
-    "evaluation": [(ClusterWorker, "average", 1), (WorkerEvaluation, "evaluate", 1)],
-    "checkpoint": [(ClusterWorker, "digests", 2), (ClusterWorker, "save", 2)],
+    "exchange": [(Transport, "start_exchange", 8), (training, "_barrier", 3)],
+    "evaluation": [(evaluating, "average", 1), (WorkerEvaluation, "evaluate", 1)],
+    "checkpoint": [(saving, "hash_tensors", 2), (saving, "save", 2)],
     "join": [(ClusterWorker, "transfer_state", 1), (ClusterWorker, "prepare", 1)],
-    "end": [(ClusterWorker, "model_for_driver", 1)],
+    "end": [(evaluating, "model_for_driver", 1)],
 }
 IN_WORKER = {
     "user": lambda: ValueError("a bug"),
@@ -229,7 +230,7 @@ def dying_task(workers, seed, folder: str, method: str):
 
     @functools.wraps(function)
     def dying(worker, *arguments):
-        if worker._number == 0 and claim(flags / "died"):
+        if worker.number == 0 and claim(flags / "died"):
             IN_WORKER["death"]()
         return function(worker, *arguments)
 

@@ -16,6 +16,7 @@ from decentral.config.reading import load
 from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.core.schedules import Every
 from decentral.core.segment import Segment
+from decentral.engines.cluster.calls import training
 from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.experiment import build
 from decentral.errors import UserError
@@ -58,10 +59,8 @@ def trained(rank, config, port):
             stack.enter_context(mock.patch.object(gradient_buckets, "BUCKETS", 3))
             stack.enter_context(mock.patch.object(gradient_buckets, "MAX_BUCKET_BYTES", 8))
         worker = joined_worker(config, port, rank)
-        records = [
-            *RunCoordinator(worker._experiment, OneProcess(worker, config.workers)).records()
-        ]
-    x = np.concatenate([worker._replica.x, worker._replica.buffers])
+        records = [*RunCoordinator(worker.experiment, OneProcess(worker, config.workers)).records()]
+    x = np.concatenate([worker.replica.x, worker.replica.buffers])
     return [*filter(None, records)], x, next(parts)
 
 
@@ -198,10 +197,10 @@ class Watching(AdaptThenCombine):
 
 def last_gradient(rank, config, port):
     worker = joined_worker(config, port, rank)
-    x = worker._replica.x.clone()
-    worker.run([Segment(0, 1, Averaging.NEIGHBOURS, False, record=False)])
-    worker._replica.x.copy_(x)
-    return torch.equal(worker._replica.state["gradient"], worker._replica.gradient())
+    x = worker.replica.x.clone()
+    training.run_segments(worker, [Segment(0, 1, Averaging.NEIGHBOURS, False, record=False)])
+    worker.replica.x.copy_(x)
+    return torch.equal(worker.replica.state["gradient"], worker.replica.gradient())
 
 
 def test_no_average_overwrites_the_gradient_of_a_subclass_with_its_own_step():
@@ -217,12 +216,12 @@ def watching():
 def memory_after_a_failure(rank, config, port):
     """Return whether worker 0 takes new memory for its gradient after its neighbour has left."""
     worker = joined_worker(config, port, rank)
-    memory = worker._gradient.memory
+    memory = worker.gradient.memory
     if rank == 0:
-        worker._replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
-        assert worker._comm.failure is not None
+        worker.replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        assert worker.comm.failure is not None
     worker.close()
-    return worker._gradient.memory is not memory
+    return worker.gradient.memory is not memory
 
 
 def test_abandoned_messages_cannot_write_into_the_next_gradient():
@@ -233,10 +232,10 @@ def test_abandoned_messages_cannot_write_into_the_next_gradient():
 
 def test_timing_a_step_leaves_the_model_as_it_was():
     with alone(load(CONFIG, {"task.feature": "clamps"})) as worker:
-        before = worker._replica.x.clone()
+        before = worker.replica.x.clone()
         assert worker.step_seconds() > 0
-        assert torch.equal(worker._replica.x, before)
-        assert not worker._replica.optimizer.state
+        assert torch.equal(worker.replica.x, before)
+        assert not worker.replica.optimizer.state
 
 
 class Forgetful(AdaptThenCombine):
@@ -258,7 +257,7 @@ def forgetful(averages: bool):
 def refused_step(rank, config, port):
     worker = joined_worker(config, port, rank)
     with pytest.raises(UserError, match="must pass the result"):
-        worker._replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        worker.replica.run_steps(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
     worker.close()
 
 

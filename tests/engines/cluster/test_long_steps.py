@@ -24,16 +24,16 @@ pytestmark = pytest.mark.slow
 
 def hold_step(worker, step, reached):
     """Let the gradient of `step` last until the workers have agreed on a stop."""
-    gradient = worker._gradient._gradient
+    gradient = worker.gradient._gradient
 
     def hooked(at):
         if at == step:
             reached.touch()
-            while worker._rendezvous.heartbeat.gate.decision is None:
+            while worker.client.heartbeat.gate.decision is None:
                 time.sleep(0.01)
         return gradient(at)
 
-    worker._gradient._gradient = hooked
+    worker.gradient._gradient = hooked
 
 
 class StopsOnce(Watcher):
@@ -101,8 +101,8 @@ def test_a_stop_ends_a_long_segment_of_the_simulator(quick, tmp_path, monkeypatc
 
 def read_slowly(worker, done):
     """Read data until the file `done` exists, as a long evaluation does."""
-    while worker._number == 0 and not done.exists():
-        decentral.tasks.fetch(worker._experiment.task.train, torch.arange(1))
+    while worker.number == 0 and not done.exists():
+        decentral.tasks.fetch(worker.experiment.task.train, torch.arange(1))
         time.sleep(0.01)
 
 
@@ -132,9 +132,9 @@ def counting_task(workers, seed):
 
 
 def open_stream(worker):
-    reading = worker._experiment.task.train._open[worker._number]
-    vars(worker).setdefault("first_reading", (reading, worker._gradient._read))
-    return reading.place, worker.first_reading == (reading, worker._gradient._read)
+    reading = worker.experiment.task.train._open[worker.number]
+    vars(worker).setdefault("first_reading", (reading, worker.gradient._read))
+    return reading.place, worker.first_reading == (reading, worker.gradient._read)
 
 
 @pytest.mark.nightly

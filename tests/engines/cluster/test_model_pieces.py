@@ -11,9 +11,9 @@ from torch import nn
 import decentral
 from decentral.config.reading import load
 from decentral.engines.cluster import model_pieces
+from decentral.engines.cluster.calls import evaluating
 from decentral.engines.cluster.pieces import blocks_of
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
-from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_evaluation import Mean, WorkerEvaluation
 from decentral.engines.cluster.worker_parts import build_model
 from decentral.engines.experiment import build
@@ -77,11 +77,11 @@ def trained(experiment, change, processes=1, local_rank=0):
     evaluation = WorkerEvaluation(experiment, 0, model, Snapshot(), local_rank)
     evaluation.hold(Mean(model.x + change, model.b + change, {}))
     return SimpleNamespace(
-        _model=model,
-        _evaluation=evaluation,
-        _replica=SimpleNamespace(counters=model.counters()),
-        _local_rank=local_rank,
-        _computes_results=local_rank == 0 or model.has_collective_passes,
+        model=model,
+        evaluation=evaluation,
+        replica=SimpleNamespace(counters=model.counters()),
+        local_rank=local_rank,
+        computes_results=local_rank == 0 or model.has_collective_passes,
     )
 
 
@@ -114,7 +114,7 @@ class Driver:
         return module
 
     def _call(self, method, *arguments, only=None) -> Any:
-        if method is ClusterWorker.average:
+        if method is evaluating.average:
             return {number: [{}] for number in self.workers}
         piece = pickle.loads(pickle.dumps(method(self.workers[only], *arguments)))
         self.sizes.append(sum(tensor.nbytes for tensor in tensors_in(piece)))
@@ -191,7 +191,7 @@ def fetch_from_processes(rank, fsdp):
         received = model_pieces.ReceivedModel(module)
         known, is_last = received.checksums, [False]
         while not is_last[0]:
-            piece = ClusterWorker.model_for_driver(worker, known)
+            piece = evaluating.model_for_driver(worker, known)
             assert (piece is None) == (rank == 1)
             if piece is not None:
                 received.add(piece)

@@ -208,7 +208,7 @@ def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, p
     try:
         records = [record for record in RunCoordinator(experiment, engine).records() if record]
         nodes = [*engine.machines.values()]
-        numbers = engine.ask(lambda worker: worker._number)
+        numbers = engine.ask(lambda worker: worker.number)
     finally:
         engine.close()
     assert numbers == [*range(6)]

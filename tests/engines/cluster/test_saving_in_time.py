@@ -33,7 +33,7 @@ def wait_for_pause(gate):
 
 def hold_step(worker, step, flag):
     """Let `step` last until the driver has decided to pause. It creates the file `flag`."""
-    run_step, gate = SynchronousReplica.run_step, worker._rendezvous.heartbeat.gate
+    run_step, gate = SynchronousReplica.run_step, worker.client.heartbeat.gate
 
     def held(replica, segment, number):
         if number == step:

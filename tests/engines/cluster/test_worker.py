@@ -13,6 +13,7 @@ from decentral.config.schema import RayConfig
 from decentral.config.user_code import user_traceback
 from decentral.core.segment import Averaging, Segment
 from decentral.core.synchronous import SynchronousReplica
+from decentral.engines.cluster.calls import evaluating, training
 from decentral.engines.cluster.processes.capacity import check_resources
 from decentral.engines.cluster.processes.ray_cluster import check_addresses
 from decentral.engines.cluster.worker_evaluation import Request
@@ -89,7 +90,7 @@ def test_a_worker_compiles_its_model_only_if_asked(quick, monkeypatch):
         options = {"workers": 1, "algorithm": {"name": "local_sgd", "period": 1}, "topology": None}
         config = load(quick, options | {"engine": "ray", "ray.compile": compiles})
         with alone(config) as worker:
-            worker.run([Segment(0, 3, Averaging.NOBODY, True, record=False)])
+            training.run_segments(worker, [Segment(0, 3, Averaging.NOBODY, True, record=False)])
         assert len(calls) == (3 if compiles else 0)
     monkeypatch.setenv("CXX", "no-such-compiler")
     with pytest.raises(UserError, match=r"compile: requires a C\+\+") as caught, alone(config):
@@ -113,11 +114,11 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     own = {}
     for row, number in enumerate(simulator.members):
         with alone(config, number) as worker:
-            worker._replica.x.copy_(x[row])
-            [own[number]] = worker.evaluate(Request(0, [number], [], 1, [], {}, 0)).own[
+            worker.replica.x.copy_(x[row])
+            [own[number]] = evaluating.evaluate(worker, Request(0, [number], [], 1, [], {}, 0)).own[
                 "eval_accuracy"
             ]
-        task, model = worker._experiment.task, worker._model
+        task, model = worker.experiment.task, worker.model
         assert task.test is not None
         inputs, target = fetch(task.test, random_parts(360, 4)[0])
         views, samples = model.parameters.views(x[row]), inputs.double()

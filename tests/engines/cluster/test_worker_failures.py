@@ -21,6 +21,7 @@ import decentral
 from decentral import PeerError
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.checkpoints.checkpoints import Checkpoints
+from decentral.engines.cluster.calls import training
 from decentral.engines.cluster.engine import RayEngine
 from decentral.errors import WorkerError
 from decentral.network.collectives import MeanExchange
@@ -66,7 +67,7 @@ def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, clo
     """The model has 34 MB, which is more than the buffers of a connection hold."""
 
     def die_after_sending(worker):
-        transport = worker._comm.transport
+        transport = worker.comm.transport
         start = transport.start_exchange
 
         def start_and_die(*arguments, **options):
@@ -77,7 +78,7 @@ def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, clo
         transport.start_exchange = start_and_die
 
     def forget_sockets(worker):
-        worker._rendezvous._connections.forget()
+        worker.client._connections.forget()
 
     task = quick["task"] | {"model": {"name": "mlp", "hidden": [2048, 2048]}}
     settings = {"task": task, "steps": 6, "record": {"every": 3}, "ray": {"timeout_s": 3600}}
@@ -186,7 +187,7 @@ def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
 
 
 def die_as_groups_open(worker):
-    worker._rendezvous.connect = lambda *_: die()
+    worker.client.connect = lambda *_: die()
 
 
 AHEAD = {"ahead_s": 1000}  # all that is left is one call, once the first segment is over
@@ -194,14 +195,14 @@ AHEAD = {"ahead_s": 1000}  # all that is left is one call, once the first segmen
 
 def at_step(worker, step, act):
     """Call `act` on a worker when it computes the gradient of `step`."""
-    gradient = worker._gradient._gradient
+    gradient = worker.gradient._gradient
 
     def hooked(at):
         if at == step:
             act()
         return gradient(at)
 
-    worker._gradient._gradient = hooked
+    worker.gradient._gradient = hooked
 
 
 def die():
@@ -263,12 +264,12 @@ def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
 
 
 def own_model(worker):
-    return worker._replica.x
+    return worker.replica.x
 
 
 def miss_average(worker, step):
     """Let the average of `step` fail on this worker, while the others get it."""
-    comm, finish = worker._comm, MeanExchange.finish
+    comm, finish = worker.comm, MeanExchange.finish
 
     def cut_off(exchange, into=None):
         own = exchange._x.clone()
@@ -307,10 +308,10 @@ def fail_to_evaluate(worker):
     """Fail once, after the exchange for which the others wait."""
 
     def hooked():
-        del worker._evaluation.averaged
+        del worker.evaluation.averaged
         fail()
 
-    worker._evaluation.averaged = hooked
+    worker.evaluation.averaged = hooked
 
 
 def test_running_ahead_does_not_change_the_records(cluster, quick):
@@ -383,14 +384,14 @@ def evaluate_slowly(worker, began, may_end):
     """Evaluate slowly once, after the exchange for which the others wait."""
 
     def hooked():
-        del worker._evaluation.averaged
-        mean = worker._evaluation.averaged()
+        del worker.evaluation.averaged
+        mean = worker.evaluation.averaged()
         began.touch()
         while not may_end.exists():
             time.sleep(0.01)
         return mean
 
-    worker._evaluation.averaged = hooked
+    worker.evaluation.averaged = hooked
 
 
 @pytest.mark.nightly
@@ -420,7 +421,7 @@ def test_workers_reconnect_after_a_timeout(cluster, quick):
 
 def lose_patience(worker):
     """Let the next exchange fail."""
-    comm = worker._comm
+    comm = worker.comm
     comm.failure = PeerError(comm.rank, worker.steps, 0, "cut off")
 
 
@@ -607,18 +608,18 @@ def test_records_from_before_a_failure_count_the_worker_that_failed_later(cluste
 
 
 def dies_at(worker, step):
-    take_steps = worker._take_steps
+    take_steps = training._take_steps
 
-    def hooked(segment):
+    def hooked(worker, segment):
         if segment.start >= step:
             os.kill(os.getpid(), signal.SIGKILL)
-        return take_steps(segment)
+        return take_steps(worker, segment)
 
-    worker._take_steps = hooked
+    training._take_steps = hooked
 
 
 def anchor_of(worker):
-    return worker._replica.anchor.tolist()
+    return worker.replica.anchor.tolist()
 
 
 @pytest.mark.nightly

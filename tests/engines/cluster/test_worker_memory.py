@@ -11,6 +11,7 @@ from decentral.config.reading import load
 from decentral.core import measurements
 from decentral.core.comm import Averaging
 from decentral.core.segment import Segment
+from decentral.engines.cluster.calls import training
 from decentral.network import gossip
 from decentral.network.codecs import chunks
 from decentral.training import ema
@@ -70,11 +71,11 @@ def peaks_by_phase(rank, config, port):
         note("start")
         worker.step_seconds()
         note("timing")
-        worker.run([Segment(0, 2, Averaging.NEIGHBOURS, False, record=True)])
+        training.run_segments(worker, [Segment(0, 2, Averaging.NEIGHBOURS, False, record=True)])
         note("gossip")
         OneProcess(worker, WORKERS).evaluate()
         note("evaluation")
-        worker.run([Segment(2, 3, Averaging.NEIGHBOURS, True, record=True)])
+        training.run_segments(worker, [Segment(2, 3, Averaging.NEIGHBOURS, True, record=True)])
         note("global average")
         worker.close()
     return peaks

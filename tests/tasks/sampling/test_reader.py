@@ -11,6 +11,7 @@ from torch.utils.data import Dataset
 import decentral
 from decentral.config.reading import load
 from decentral.core.segment import Averaging, Segment
+from decentral.engines.cluster.calls import training
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
 from decentral.tasks import Reader, Sampler, read
@@ -89,8 +90,8 @@ def test_a_worker_that_reads_ahead_gives_the_simulated_run(quick):
         for start in (0, 4):
             segment = Segment(start, start + 4, Averaging.NOBODY, True, record=False)
             report = simulator.train(segment)
-            (own,), _ = worker.run([segment])
+            (own,), _ = training.run_segments(worker, [segment])
             np.testing.assert_allclose(own.loss, report.loss, rtol=1e-9)
-        x = worker._replica.x.clone()
+        x = worker.replica.x.clone()
     torch.testing.assert_close(x, simulator.replica.x[0], rtol=1e-9, atol=0)
     assert x.abs().max() > 0.01

@@ -30,7 +30,7 @@ from decentral.utils.imports import without_garbage_collection
 REQUEST_S = 10.0  # timeout for a launcher to send its request
 REMOVAL_S = 60.0  # timeout for Ray's processes to exit and stop writing to the folder
 # What to import for the workers of `decentral run`, and for those of `decentral launch`.
-WORKER = "decentral.engines.cluster.worker"
+WORKER = "decentral.engines.cluster.calls"
 LAUNCHED = "decentral.wrapper.wrapping"
 RAY_IMPORTS = "google.protobuf.json_format", "jsonschema", "requests"  # each Ray worker needs them
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")  # OpenBLAS starts threads on import
