@@ -34,24 +34,6 @@ extra: {generator: false}
 
 plugins:
   - search
-  - redirects:  # pages that are now a part of another one
-      redirect_maps:
-        api.md: python.md
-        benchmark.md: benchmarks/README.md
-        checkpoints.md: run_directory.md
-        clock.md: simulator.md
-        diagnostics.md: run_directory.md
-        fault_scripts.md: faults.md
-        fault_tolerance.md: wrapper.md
-        figures.md: compare.md
-        idea_to_figure.md: compare.md
-        launched_loop.md: wrapper.md
-        observability.md: run_directory.md
-        own_graph.md: topology.md
-        profile.md: quantized.md
-        report.md: compare.md
-        theory.md: paper.md
-        topologies/README.md: topology.md
 
 markdown_extensions:
   - admonition

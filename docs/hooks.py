@@ -13,7 +13,6 @@ from typing import Any
 
 from latex2mathml.converter import convert
 from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.plugins import event_priority
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
@@ -23,7 +22,6 @@ ROOT = Path(__file__).parents[1]
 BESIDE = ("launch", "benchmarks", "topologies")  # folders of the repository that are on the site
 
 
-@event_priority(100)  # before the plugin that checks where redirects lead
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the folders beside docs/."""
     for folder in BESIDE:

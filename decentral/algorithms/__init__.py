@@ -130,7 +130,7 @@ def describe() -> list[dict[str, str]]:
         parameters = signature(preset).parameters.values()
         algorithm = preset(**typical(preset))
         averages = algorithm.schedule.averages
-        state_tensors = len((algorithm.outer or algorithm.rule).remembers)
+        state_tensors = len((algorithm.outer or algorithm.rule.keeps).remembers)
         sends = [algorithm.rule.sends] if algorithm.needs_topology or not averages else []
         if algorithm.schedule.groups is not None:
             sends.append("all-reduce of D within a group")
@@ -150,7 +150,7 @@ def describe() -> list[dict[str, str]]:
                 "requires": (algorithm.rule.requires or "nothing")
                 if algorithm.needs_topology
                 else "nothing",
-                "holds": algorithm.rule.holds
+                "holds": algorithm.rule.keeps.holds
                 or {0: "nothing", 1: "D"}.get(state_tensors, f"{state_tensors} D"),
             }
         )

@@ -17,7 +17,7 @@ from decentral.core.keys import Keys
 from decentral.core.method import Method
 from decentral.core.mixing import Mixing
 from decentral.core.replica import AveragingOptions
-from decentral.core.rule import StepRule
+from decentral.core.rule import RuleState, StepRule
 from decentral.core.schedules import Every, Never, Schedule
 from decentral.core.segment import Averaging
 from decentral.core.synchronous import SynchronousReplica
@@ -85,6 +85,15 @@ class Algorithm(Method):
     # Not False: stored runs name an object by its attributes that are not None.
     overlap: bool | None = None
     ddp_warmup: int | float | None = None
+
+    def __post_init__(self) -> None:
+        """Refuse a rule that sets a field of `keeps` on itself, where nothing would read it."""
+        for name in RuleState._fields:
+            if isinstance(getattr(self.rule, name, None), tuple | list | bool):
+                raise UserError(
+                    f"the rule {type(self.rule).__name__} has the attribute {name}; move it into"
+                    f" keeps = decentral.algorithms.RuleState({name}=...), or rename it"
+                )
 
     @property
     def warmup_method(self) -> Algorithm:

@@ -704,7 +704,7 @@ def wrap_errors(
             f"mesh: {name} needs whole matrices, and here {processes} processes share them; use"
             " diloco"
         )
-    if outer_device is not None and "outer_model" not in (outer or rule).remembers:
+    if outer_device is not None and "outer_model" not in (outer or rule.keeps).remembers:
         yield (
             f"outer_device: {name} has no outer model that can be moved; remove it, or use diloco"
         )

@@ -109,7 +109,7 @@ def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[s
             state["outer_momentum_buffer"] = state.pop("momentum") / step.item()
         elif "outer_momentum" in state:  # diloco
             state["outer_momentum_buffer"] = state.pop("outer_momentum")
-    elif "adapted" in state and rule.remembers == ("correction",):  # d2
+    elif "adapted" in state and rule.keeps.remembers == ("correction",):  # d2
         state["correction"] = x - state.pop("adapted").to(x)
     return state
 

@@ -6,7 +6,7 @@ features require a built-in class: fragments and delayed outer steps (`OuterStep
 gradients (`QuantizedParallel`).
 """
 
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -46,25 +46,7 @@ class RuleState(NamedTuple):
     its data, such as a correction for drift. They are removed when workers leave or join."""
 
 
-class _Kept:
-    """Reads the field of `Rule.keeps` that has the name of this attribute."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, rule: Any, owner: Any = None) -> Any:
-        keeps = (owner if rule is None else rule).keeps
-        return getattr(keeps if isinstance(keeps, RuleState) else RuleState(), self._name)
-
-
-class _StateFields:
-    """Exposes the fields of `keeps`. A rule may also set such a field as its own attribute."""
-
-    remembers, model_copies, holds = _Kept(), _Kept(), _Kept()
-    common, starts_anew, of_place = _Kept(), _Kept(), _Kept()
-
-
-class Rule(_StateFields):
+class Rule:
     """The properties of synchronous and asynchronous rules. A subclass overrides the defaults."""
 
     requires: Requirement | None

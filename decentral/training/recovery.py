@@ -70,7 +70,7 @@ class Repair:
         if comm.failure is not None:
             return
         if left_out is not None:
-            if replica.rule.starts_anew:
+            if replica.rule.keeps.starts_anew:
                 replica.state.clear()
             take_mean_of_others(replica, left_out)
         if masked is not None:
@@ -92,14 +92,14 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
     comm.continue_from(replica.comm.bytes_sent)
     replica.comm = comm
     replica.forget_exchanges()
-    for name in replica.rule.of_place:
+    for name in replica.rule.keeps.of_place:
         replica.state.pop(name, None)
     nobody = torch.zeros(replica.x.shape[:-1], dtype=torch.bool, device=replica.x.device)
     is_new = nobody if new is None else new
-    for name in replica.rule.common:
+    for name in replica.rule.keeps.common:
         if (tensor := replica.state.get(name)) is not None:
             _make_others_equal_(tensor, comm, is_new)
-    if replica.rule.starts_anew:
+    if replica.rule.keeps.starts_anew:
         replica.state.clear()
     if new is not None or replica.rule.one_model:
         take_mean_of_others(replica, is_new)

@@ -13,7 +13,7 @@ import ray
 import torch
 
 import decentral
-from decentral.algorithms import PRESETS
+from decentral.algorithms import PRESETS, Algorithm, Averaging, StepRule
 from decentral.compat.runs import is_same_object_name
 from decentral.config.objects import name_of
 from tests.helpers.layered import as_format
@@ -218,12 +218,11 @@ def test_a_sweep_repeats_and_keeps_runs_for_which_an_earlier_release_derived_oth
         decentral.compare(sweep, out=tmp_path, **{"network.compute_ms": 3})
 
 
-def test_the_state_of_a_rule_can_be_read_from_its_class():
-    from decentral.algorithms import StepRule
-    from decentral.algorithms.rules.d2 import D2
-
-    assert (StepRule.remembers, StepRule.starts_anew) == ((), False)
-    assert (D2.remembers, D2.starts_anew) == (("correction",), True)
+@pytest.mark.parametrize("field", [{"remembers": ("trail",)}, {"starts_anew": True}])
+def test_a_rule_with_a_field_of_keeps_as_its_own_attribute_is_refused(field):
+    rule = type("Mine", (StepRule,), field)
+    with pytest.raises(decentral.UserError, match=r"Mine has the attribute .* into keeps ="):
+        Algorithm(rule(), Averaging.NOBODY)
 
 
 def test_objects_match_the_names_that_0_5_stored():

@@ -779,7 +779,7 @@ class Scrapes(Diary):
             sent = sum(self.found.get("ray_decentral_worker_bytes_sent", {}).values())
 
 
-@needs("aiohttp_cors", "Ray's agents export metrics with ray[default] alone; decentral[ray] has it")
+@needs("aiohttp_cors", "Ray's agents export metrics only with the extra `cluster`")
 @pytest.mark.nightly
 def test_rays_agent_exports_the_metrics_of_run_and_workers(alone, quick, tmp_path):
     import ray

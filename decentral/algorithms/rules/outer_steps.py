@@ -142,7 +142,7 @@ class OuterSteps(StepRule):
         if in_host_memory and self._may_begin_early:  # overlap the outer step with GPU training
             self._actions = (self.delay - 1, self._begin_outer_step), *self._exchanges
         state = self.outer.start(replica.x.to(replica.outer_device), self.fragments)
-        missing = [name for name in self.remembers if name not in state]
+        missing = [name for name in self.keeps.remembers if name not in state]
         replica.state |= state | {name: torch.zeros_like(replica.x) for name in missing}
         if self._neighbours and self.delay:  # neighbours send models, not pseudo-gradients
             replica.state["sent"].copy_(replica.x)

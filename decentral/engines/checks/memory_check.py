@@ -52,7 +52,7 @@ def check_memory(experiment: Experiment) -> None:
 def copies_per_worker(experiment: Experiment) -> float:
     """Return a lower bound on what a simulated worker keeps between steps, in models."""
     algorithm = experiment.algorithm
-    remembered = len((algorithm.outer or algorithm.rule).remembers)
+    remembered = len((algorithm.outer or algorithm.rule.keeps).remembers)
     anchor = algorithm.bits is not None
     gradient_point = algorithm.rule.asynchronous  # the model at which a gradient was begun
     ema = experiment.config.ema is not None

@@ -61,7 +61,7 @@ def carry_over(
             if name in new.state:  # such as the number of outer steps
                 new.state[name] = tensor
             continue
-        initial = new.x if name in new.rule.model_copies else torch.zeros_like(new.x)
+        initial = new.x if name in new.rule.keeps.model_copies else torch.zeros_like(new.x)
         whole = new.state.setdefault(name, initial.to(tensor.device, copy=True))
         for parameter, place in zip(model.named.values(), model.views(whole), strict=True):
             if parameter in parts[name]:

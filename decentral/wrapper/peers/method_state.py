@@ -137,7 +137,7 @@ class MethodState:
         replica, rule = self.replica, self._algorithm.rule
         remembered = dict(replica.state)
         if is_new:  # what it will have, for torch.distributed.checkpoint to load into
-            remembered |= {name: torch.zeros_like(replica.x) for name in rule.remembers}
+            remembered |= {name: torch.zeros_like(replica.x) for name in rule.keeps.remembers}
         has_anchor = self._options.quantizes or (rule.plain_average and not is_new)
         if replica.anchor is not None and has_anchor:
             remembered[ANCHOR] = replica.anchor
@@ -188,11 +188,11 @@ class MethodState:
         if self.pace is not None:
             self.pace.load(numbers, is_own=not moved)
         model.gather()  # a state that has no anchor for clipping starts from these weights
-        load([{}] if moved and rule.starts_anew else states, self.replica, model)
+        load([{}] if moved and rule.keeps.starts_anew else states, self.replica, model)
         self.replaced.found.fill_("replaced" in numbers)
         if numbers.get("settings") != self._settings:  # a stored message would be misread
             self.replica.forget_exchanges()
-        has_place = rule.starts_anew or rule.of_place or self._algorithm.overlap
+        has_place = rule.keeps.starts_anew or rule.keeps.of_place or self._algorithm.overlap
         self.has_moved = moved if has_place else None
         if moved:
             self.forget_place()
@@ -201,6 +201,6 @@ class MethodState:
     def forget_place(self) -> None:
         """Drop the entries of the method's state that depend on this worker's rank."""
         rule, state = self._algorithm.rule, self.replica.state
-        for name in [*state] if rule.starts_anew else rule.of_place:
+        for name in [*state] if rule.keeps.starts_anew else rule.keeps.of_place:
             state.pop(name, None)
         self.replica.forget_exchanges()

@@ -163,6 +163,6 @@ def model_copies(candidate: Candidate) -> float:
     if candidate.is_ddp:
         return 4
     algorithm = PRESETS[candidate.method](**candidate.options)
-    remembered = len(algorithm.rule.remembers) + 2 * (algorithm.outer is not None)
+    remembered = len(algorithm.rule.keeps.remembers) + 2 * (algorithm.outer is not None)
     # `decentral.wrap` keeps a flat copy of the parameters, and a copy of the fragment in flight.
     return 4 + 1 + remembered + 1 / candidate.fragments
