@@ -61,7 +61,6 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
 # Users do not set these keys. config.md lists them in a section of their own.
 SET_BY_DECENTRAL = (
     "lr_schedule.stretched_from",
-    "over.format",
     "ray.fragments_per_shard",
     "task.reading",
 )

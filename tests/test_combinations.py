@@ -219,7 +219,6 @@ REFUSED = {
     "algorithm.delay: with a bucket": OVER | method("streaming_diloco", delay=5),
     "over: only the simulator": OVER | {"engine": "ray"},
     "over.quorum: must be at most workers, which is 4; got 5": OVER | {"over.quorum": 5},
-    "over.format: a new run needs the format 2; got 1": OVER | {"over.format": 1},
     # Processes that share the model of a worker.
     "algorithm.name: ad_psgd needs a whole model": SHARED | gossip("ad_psgd"),
     "task: `evaluate` needs a whole model": SHARED | task(evaluate=print),

@@ -761,8 +761,6 @@ def simulated_site_errors(config: Config, algorithm: Algorithm) -> Iterator[str]
             "over: only the simulator supports this key; set engine=sim, or use"
             " decentral.wrap(..., over=URL) to train through a bucket"
         )
-    if config.over.format != 2:
-        yield "over.format: a new run needs the format 2; got 1. Remove the key"
     if config.over.quorum > config.workers:
         yield (
             f"over.quorum: must be at most workers, which is {config.workers}; got"

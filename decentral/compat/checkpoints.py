@@ -58,8 +58,6 @@ class Origin(NamedTuple):
             keys["task.reading"] = 1 if self.format <= 4 else task.options.get("reading", 2)
         if self.format < 9 and config.engine == "ray" and config.ray.processes_per_worker > 1:
             keys["ray.fragments_per_shard"] = True
-        if self.format < 15 and config.over is not None:
-            keys["over.format"] = 2
         if self.format == 11 and config.steps_per_epoch is not None:
             if config.record.evaluate_every == config.steps_per_epoch:
                 keys["record.evaluate_every"] = "epoch"

@@ -29,6 +29,12 @@ def launched_config(name: str, records: Sequence[State]) -> State:
     return {"engine": "launch", "name": name, "steps": steps, "workers": workers, **sections}
 
 
+def drop_removed_keys(config: State) -> None:
+    """Remove `over.format`, which releases up to 0.16 stored, from an unvalidated `config`."""
+    if isinstance(over := config.get("over"), dict):
+        config["over"] = {key: value for key, value in over.items() if key != "format"}
+
+
 def earlier_schedule_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
     """Return the changed defaults that a schedule's `options` omit, as they were up to 0.14."""
     if name == "polynomial" and "total_iters" not in options:

@@ -343,9 +343,6 @@ class OverConfig(Keys):
     default unlimited."""
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
     """A pseudo-gradient is excluded if its norm exceeds that of recent rounds by this factor."""
-    format: Literal[1, 2] = 2
-    """The version of the round protocol. Only stored runs have 1. A resume converts such a run, and
-    restarts its open rounds."""
 
 
 def _one_error(value: Any, validate: Callable[[Any], Any]) -> Any:

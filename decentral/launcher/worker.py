@@ -60,8 +60,7 @@ class Worker:
         self._launched = launched
         self._drawn = 0  # batches assigned to all processes, including absent ones
         self._loops = 0  # over `steps`, in this process
-        # The seed of each loop's order. None in a stored run that has ignored generators.
-        self._order_seeds: list[int] | None = []
+        self._order_seeds: list[int] = []  # the seed of each loop's order
         self._logged: dict[str, float | Tensor] = {}  # since the last record
         self._sent = 0  # bytes, by all processes of this worker
         self._sent_at_record = math.inf  # `_sent` at the last record, if that is known
@@ -262,10 +261,9 @@ class Worker:
         Raises:
             UserError: If the sampler of the first loop differs between processes.
         """
-        if self._order_seeds is not None:
-            if loop == len(self._order_seeds):
-                self._order_seeds = [*self._order_seeds, self._first_seed(source, loop)]
-            source = source.with_seed(self._order_seeds[loop])
+        while len(self._order_seeds) <= loop:
+            self._order_seeds = [*self._order_seeds, self._first_seed(source, loop)]
+        source = source.with_seed(self._order_seeds[loop])
         if loop == 0:
             checksum = "no sampler" if source.order is None else source.order.checksum()
             if self._launched.rendezvous.first_note(FIRST_EPOCH, checksum) != checksum:
@@ -375,7 +373,7 @@ class Worker:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the position from the result of `state_dict`."""
         self._drawn = int(state["drawn"])
-        self._order_seeds = state.get("order_seeds")
+        self._order_seeds = state.get("order_seeds") or []  # old checkpoints have none
         self._sent_at_record = state.get("sent_at_record", math.inf)
 
     def __repr__(self) -> str:

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import decentral
+from decentral.config.reading import load
 from decentral.sites.simulated.stacked import SiteReplicas
 from tests.compat.test_released import unpack
 from tests.released.sites import make
@@ -93,12 +94,12 @@ def test_an_old_run_continues_with_a_last_round_and_says_so_once(
     assert site.rounds[0].now.head.steps + sum(open_steps) == 4 * (STEPS + 1)
 
 
-def test_only_a_stored_run_may_have_format_1(tmp_path):
-    """Releases from 0.3 to 0.14 wrote that value when they resumed a run of 0.2."""
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_stored_config_with_the_key_format_opens(tmp_path, number):
+    """Releases from 0.3 to 0.14 wrote the value 1 when they resumed a run of 0.2."""
     run = stored_run("a098c8f", "diloco", tmp_path)
     config = run / "config.yaml"
-    config.write_text(config.read_text().replace("\nover:\n", "\nover:\n  format: 1\n"))
-    with pytest.raises(decentral.UserError, match=r"over\.format: a new run needs the format 2"):
-        decentral.run(config)
-    assert decentral.resume(run, steps=STEPS).config.over.format == 2
-    assert "  format: 2\n" in config.read_text()
+    before = load(config)
+    config.write_text(config.read_text().replace("\nover:\n", f"\nover:\n  format: {number}\n"))
+    assert load(config) == before
+    assert decentral.resume(run, steps=STEPS).summary["status"] == "done"

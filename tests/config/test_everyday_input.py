@@ -51,11 +51,10 @@ def test_a_tilde_in_an_argument_is_the_home_folder(home):
 
 
 @pytest.mark.slow
-def test_a_run_in_a_folder_named_tilde_continues_there(home, caplog):
+def test_a_run_in_a_folder_named_tilde_resumes_by_its_full_path(home):
     stored = Path("~/run").absolute()
     decentral.run(small_config(), out=stored, watcher=Diary(stop_at=5))
-    assert decentral.run(small_config(), out="~/run", auto_resume=True).directory == stored
-    assert f"so {stored} is used" in caplog.text
+    assert decentral.resume(stored).directory == stored
 
 
 @pytest.mark.parametrize(

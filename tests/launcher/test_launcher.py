@@ -916,8 +916,9 @@ def test_the_generator_of_a_sampler_counts_too():
 @pytest.mark.nightly_except("True")
 def test_a_resumed_run_keeps_its_order(has_seeds, launch, tmp_path):
     def begin(worker):
-        if not has_seeds:  # as in a checkpoint without this key
-            worker._order_seeds = None
+        if not has_seeds:  # as in the checkpoints of earlier releases
+            state_dict = worker.state_dict
+            worker.state_dict = lambda: state_dict() | {"order_seeds": None}
         return read_samples(worker, [None], steps=2)
 
     before = launch(begin, 2, out=tmp_path / "run")

@@ -45,4 +45,4 @@ def _round_plan(experiment: Experiment) -> RoundPlan:
 
 def _bucket(experiment: Experiment) -> Bucket:
     assert experiment.config.over is not None
-    return Bucket("", **experiment.config.over.model_dump(exclude={"format"}))
+    return Bucket("", **experiment.config.over.model_dump())
