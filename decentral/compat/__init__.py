@@ -3,7 +3,8 @@
 | stored data | its layout is described in | converted by |
 |---|---|---|
 | checkpoints | checkpoints/checkpoints.py | checkpoints.py, workers.py, simulated_sites.py |
-| runs | records/run_directory.py | runs.py, clipping.py, module_paths.py, task_files.py |
+| runs | records/run_directory.py | runs.py, module_paths.py, task_files.py |
+| configs | config/schema.py | defaults.py, clipping.py |
 | the user's code | records/run_directory.py | code_copies.py |
 | sweeps | analysis/results/stored_sweep.py | sweeps.py |
 | `decentral.save` | wrapper/checkpoint.py, wrapper/saving/folder.py | loops.py |

@@ -1,15 +1,12 @@
-"""Gives the runs of releases up to 0.7 the key `gradient.clip_before_average`.
+"""Handles the runs of releases up to 0.7, which lack `gradient.clip_before_average`.
 
 Their workers always clipped before the average, and their configs had no key for that.
 """
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from decentral.config.schema import Config
-
-KEY = "gradient.clip_before_average"
 
 
 def may_matter(config: Config) -> bool:
@@ -19,13 +16,14 @@ def may_matter(config: Config) -> bool:
     return clips and (name == "parallel_sgd" or ":" in name)
 
 
-def lacks_key(stored: Mapping[str, Any]) -> bool:
-    """Return whether a release without the key wrote the `stored` config of a run."""
-    gradient = stored.get("gradient")
-    return not isinstance(gradient, Mapping) or "clip_before_average" not in gradient
+def hashed_keys(config: Config, exclude: set[str]) -> dict[str, Any]:
+    """Return the keys that differ from their defaults, as the hash of a sweep's run covers them.
 
-
-def inherited(config: Config, clips_before_average: bool) -> dict[str, bool]:
-    """Return the override that continues a stored rule, unless `config` sets the key itself."""
-    is_set = "clip_before_average" in config.gradient.model_fields_set
-    return {KEY: True} if clips_before_average and not is_set else {}
+    Runs that clip before the average keep the hash that they had before that was a key.
+    """
+    gradient = config.gradient.model_copy(update={"clip_before_average": False})
+    plain = config.model_copy(update={"gradient": gradient})
+    keys = plain.model_dump(exclude_defaults=True, exclude=exclude)
+    if may_matter(config) and not config.gradient.clip_before_average:
+        keys["clips_mean"] = True
+    return keys

@@ -1,12 +1,11 @@
 """Reads the directories and configs of the runs of earlier releases.
 
-Run directories have format 1, which format.json states from release 0.2 on. Some defaults changed
-in 0.15, so an older config that omits such an option stands for its earlier value.
+Run directories have format 1, which format.json states from release 0.2 on.
 """
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,15 +32,6 @@ def drop_removed_keys(config: State) -> None:
     """Remove `over.format`, which releases up to 0.16 stored, from an unvalidated `config`."""
     if isinstance(over := config.get("over"), dict):
         config["over"] = {key: value for key, value in over.items() if key != "format"}
-
-
-def earlier_schedule_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
-    """Return the changed defaults that a schedule's `options` omit, as they were up to 0.14."""
-    if name == "polynomial" and "total_iters" not in options:
-        return {"total_iters": 5}
-    if name == "constant" and not options.keys() & {"factor", "total_iters"}:
-        return {"factor": 1 / 3}
-    return {}
 
 
 def is_same_object_name(stored: str, given: str) -> bool:

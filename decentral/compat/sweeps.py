@@ -3,30 +3,11 @@
 import csv
 import io
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral.compat import clipping
-from decentral.errors import UserError
 from decentral.utils.quoting import CSV_TEXT_MARK
-
-OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
-
-
-def began_with_old_clipping(directory: Path, read: Callable[[Path], Mapping[str, Any]]) -> bool:
-    """Return whether a release that always clipped before the average began this sweep.
-
-    `read` returns the keys of a config file.
-    """
-    if (directory / OLD_CLIPPING).exists():  # the configs of its runs may have been rewritten
-        return True
-    for path in directory.glob("points/*/config.yaml"):
-        with suppress(UserError):
-            if clipping.lacks_key(read(path)):
-                return True
-    return False
 
 
 def has_earlier_defaults(release: tuple[int, int] | None) -> bool:

@@ -1,13 +1,14 @@
 """The options whose defaults depend on the run, or have changed since release 0.14.
 
 engines/experiment.py writes their values into the config, so each run stores them. A stored config
-that omits one was therefore written by an earlier release, and has that release's default.
+that omits one was therefore written by an earlier release, and has that release's default, which
+compat/defaults.py lists.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
-from decentral.compat.runs import earlier_schedule_defaults
+from decentral.compat import defaults as earlier
 from decentral.config.reading import REMOVE, load
 from decentral.config.schema import Config
 from decentral.config.storing import options_of
@@ -16,19 +17,6 @@ from decentral.utils.messages import warn_once
 type Options = Mapping[str, Any]
 
 NESTEROV = "diloco", "isoloco"  # as methods, and as outer optimizers
-# The keys that an upgrade step may ask users to set, in order to keep an earlier release's value.
-UPGRADE_KEYS = (
-    "algorithm.keep",
-    "algorithm.momentum",
-    "algorithm.outer.momentum",
-    "lr_schedule.factor",
-    "lr_schedule.interval",
-    "lr_schedule.monitor",
-    "lr_schedule.total_iters",
-    "network.codec_ms",
-    "optimizer.train_loss_module",
-    "topology.both_ways",
-)
 
 
 def with_options(config: Config, section: str, options: Options) -> Config:
@@ -56,35 +44,36 @@ def stored_method_defaults(name: str, options: Options, stored: Options) -> dict
     return outer_options(name, options, outer.get("momentum"), stored.get("keep"))
 
 
+def _with_omitted(config: Config, section: str, defaults: Options) -> Config:
+    """Return `config` with those of the `defaults` that its `section` does not set."""
+    omitted = {
+        name: value
+        for name, value in defaults.items()
+        if name not in getattr(config, section).model_fields_set
+    }
+    return with_options(config, section, omitted)
+
+
 def earlier_method_defaults(
-    name: str, options: Options, release: tuple[int, int] = (0, 14)
+    name: str, options: Options, release: earlier.Release = earlier.UNSTORED
 ) -> dict[str, Any]:
     """Return the `outer_options` of a `release`, as far as it did not derive them from the run."""
-    if release < (0, 15):
-        return outer_options(name, options, 0.9, 0.0)
-    if release == (0, 15) and (name != "diloco" or "outer" in options):
-        return outer_options(name, options, 0.9, 0.5)
-    return {}
+    values = earlier.momentum_and_keep(name, options, release)
+    return {} if values is None else outer_options(name, options, *values)
 
 
-def with_earlier_defaults(config: Config, release: tuple[int, int] = (0, 14)) -> Config:
+def with_earlier_defaults(config: Config, release: earlier.Release = earlier.UNSTORED) -> Config:
     """Return `config` with the defaults of a `release` for the options that it omits."""
     if config.engine == "launch":  # its config only describes the user's function
         return config
     method = config.algorithm
     options = earlier_method_defaults(method.name, method.options, release)
     config = with_options(config, "algorithm", options)
-    config = _with_free_codec(config)
-    if release >= (0, 15):
+    for section, defaults in earlier.of_sections(config, release).items():
+        config = _with_omitted(config, section, defaults)
+    if release > earlier.UNSTORED:
         return config
-    config = with_options(config, "lr_schedule", _omitted_by_schedule(config))
     return config.model_copy(update={"dtype": config.dtype})
-
-
-def _with_free_codec(config: Config) -> Config:
-    """Give `network.codec_ms` its default up to release 0.16, unless it is set."""
-    is_set = "codec_ms" in config.network.model_fields_set
-    return config if is_set else with_options(config, "network", {"codec_ms": 0.0})
 
 
 def with_implied_options(config: Config) -> Config:
@@ -111,13 +100,15 @@ def with_stored_defaults(config: Config, stored: Config) -> Config:
     method = config.algorithm
     options = stored_method_defaults(method.name, method.options, stored.algorithm.options)
     config = with_options(config, "algorithm", options)
-    omitted = {f"lr_schedule.{name}" for name in _omitted_by_schedule(config)} & before.keys()
+    omitted = {f"lr_schedule.{name}" for name in earlier.of_schedule(config)} & before.keys()
     for key in omitted | (null_options(stored).keys() - options_of(config)):
         section, _, name = key.partition(".")
         if getattr(config, section) is not None:
             config = with_options(config, section, {name: before[key]})
     if stored.network.codec_ms == 0:
-        config = _with_free_codec(config)
+        config = _with_omitted(config, "network", {"codec_ms": 0.0})
+    if stored.gradient.clip_before_average:
+        config = _with_omitted(config, "gradient", {"clip_before_average": True})
     if "dtype" in config.model_fields_set:
         return config
     return config.model_copy(update={"dtype": stored.dtype})
@@ -126,8 +117,3 @@ def with_stored_defaults(config: Config, stored: Config) -> Config:
 def null_options(config: Config) -> dict[str, Any]:
     """Return the overrides that remove the options for which a user's function gets None."""
     return {key: REMOVE for key, value in options_of(config).items() if value is None}
-
-
-def _omitted_by_schedule(config: Config) -> dict[str, float]:
-    schedule = config.lr_schedule
-    return {} if schedule is None else earlier_schedule_defaults(schedule.name, schedule.options)

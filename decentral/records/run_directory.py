@@ -38,13 +38,14 @@ import numpy as np
 import psutil
 from pydantic import BaseModel
 
-from decentral.compat import clipping, code_copies
+from decentral.compat import code_copies
+from decentral.compat.defaults import release_of_omitted
 from decentral.compat.module_paths import with_current_paths
 from decentral.compat.runs import is_launched, launched_config
 from decentral.config import own_code
 from decentral.config.defaults import with_earlier_defaults
 from decentral.config.paths import expand_home
-from decentral.config.reading import dump, load, open_config
+from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.core.coordinator.columns import (
     Record,
@@ -199,10 +200,8 @@ def read_config(path: Path) -> Config:
 
 def load_stored(source: Path | dict[str, Any]) -> Config:
     """Load a run's config.yaml, or the config in its checkpoint, and convert it to today's form."""
-    config = with_earlier_defaults(load(with_current_paths(source)))
-    if clipping.may_matter(config) and clipping.lacks_key(open_config(source)[0]):
-        return load(config, {clipping.KEY: True})
-    return config
+    config = load(with_current_paths(source))
+    return with_earlier_defaults(config, release_of_omitted(config))
 
 
 def has_ended(path: Path) -> bool:

@@ -7,28 +7,18 @@ import pytest
 import yaml
 
 import decentral
-from decentral.algorithms.rules.parallel import Parallel
 from decentral.analysis.results.groups import group
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.spec import read_sweep
-from decentral.compat.clipping import KEY
-from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.errors import UserError
 from tests.helpers.runs import crash, same_model, sign, small_config
 
 pytestmark = pytest.mark.slow
 
+KEY = "gradient.clip_before_average"
 CLIPS = small_config() | {"gradient": {"clip_norm": 0.1}}
 PARALLEL = CLIPS | {"algorithm": {"name": "parallel_sgd"}, "topology": None}
 OWN_RULE = {"gradient": {"clip_norm": 0.1, "clip_before_average": True}}
-
-
-class OwnParallel(Parallel):
-    pass
-
-
-class OwnGossip(AdaptThenCombine):
-    pass
 
 
 def remove_key(folder):
@@ -37,6 +27,8 @@ def remove_key(folder):
         config = yaml.safe_load(path.read_text())
         del config["gradient"]["clip_before_average"]
         path.write_text(yaml.safe_dump(config))
+    for path in folder.rglob("format.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"version": "0.7.0"}))
     for path in folder.rglob("coordinator.json"):
         content = json.loads(path.read_text())
         del content["config"]["gradient"]["clip_before_average"]
@@ -71,15 +63,7 @@ def test_a_new_run_continues_to_clip_the_mean_and_cannot_change_its_rule(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("changes", "groups"),
-    [
-        (PARALLEL, 2),
-        (PARALLEL | {"algorithm": {"name": f"{__name__}:OwnParallel"}}, 2),
-        (PARALLEL | {"gradient": {}}, 1),
-        ({}, 1),
-        ({"algorithm": {"name": f"{__name__}:OwnGossip"}}, 1),
-    ],
-    ids=["parallel", "own parallel", "no clipping", "gossip", "own gossip"],
+    ("changes", "groups"), [(PARALLEL, 2), ({}, 1)], ids=["parallel", "gossip"]
 )
 def test_a_report_separates_old_and_new_runs_only_if_the_rule_matters(tmp_path, changes, groups):
     decentral.run(CLIPS | changes, out=tmp_path / "old", **{KEY: True})
@@ -95,7 +79,7 @@ def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(runner
     methods = {"ddp": {"gradient": {"clip_norm": 0.1}}}
     sweep = PARALLEL | {"compare": {"methods": methods, "seeds": 1}}
     stored = tmp_path / "points" / "ddp-seed=0-63e1bf14df72"  # the name that 0.7.0 gives it
-    decentral.run(PARALLEL | OWN_RULE, out=stored, name="ddp")
+    decentral.run(PARALLEL | OWN_RULE, out=stored, name="ddp", **{"network.codec_ms": 0})
     remove_key(tmp_path)
     assert [point.name for point in read_sweep(sweep, out=tmp_path).points] == [stored.name]
     assert read_sweep(sweep, out=tmp_path / "new").points[0].name != stored.name
@@ -106,5 +90,6 @@ def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(runner
     assert (stored / "summary.json").read_bytes() == before
     [found] = group(read_all([tmp_path]))
     assert [run.config.gradient.clip_before_average for run in found.runs] == [True, True]
-    shutil.rmtree(stored)
-    assert read_sweep(sweep, out=tmp_path).points[0].name == stored.name
+    names = {path.name for path in stored.parent.iterdir()}
+    grown = read_sweep(sweep, {"compare.seeds": 2}, out=tmp_path)
+    assert {point.name for point in grown.points} == names

@@ -1,6 +1,6 @@
 """A stored config omits the defaults of the functions that it chooses, so these must not change.
 
-To change one, give the runs of earlier releases its old value in decentral/config/defaults.py.
+To change one, give the runs of earlier releases its old value in decentral/compat/defaults.py.
 After changing or adding a default, run: python -m tests.compat.test_function_defaults
 """
 

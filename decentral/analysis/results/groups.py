@@ -12,7 +12,6 @@ import yaml
 
 from decentral.analysis.results.labels import shortened
 from decentral.analysis.results.runs import Run, merged, sweeps_of
-from decentral.compat import clipping
 from decentral.compat.sweeps import add_earlier_links, drop_earlier_codec_time
 from decentral.config.defaults import with_implied_options
 from decentral.config.paths import expand_home
@@ -164,7 +163,6 @@ def group(
     configs = [*map(_shared_keys, runs)]
     _restore_epochs(runs, configs, "steps" in asked)
     _shorten_custom_graph_names(configs)
-    _drop_clipping_rule(runs, configs)
     releases = [run.release for run in runs]
     add_earlier_links(configs, releases)
     drop_earlier_codec_time(configs, releases)
@@ -274,24 +272,6 @@ def _restore_epochs(
         for config in configs:
             if "epochs" in config:
                 config.pop("steps", None)
-
-
-def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) -> None:
-    """Remove `gradient.clip_before_average` from the flat `configs`, in place.
-
-    The key stays in the runs that it affects, if these do not all have the same rule.
-    """
-
-    def is_affected(run: Run) -> bool:
-        distance = run.columns.get("consensus_distance", np.empty(0))
-        has_one_model = not distance[np.isfinite(distance)].any()  # as with averaged gradients
-        is_built_in = run.config.algorithm.name == "parallel_sgd"
-        return clipping.may_matter(run.config) and (is_built_in or has_one_model)
-
-    rules = {run.config.gradient.clip_before_average for run in runs if is_affected(run)}
-    for run, config in zip(runs, configs, strict=True):
-        if len(rules) < 2 or not is_affected(run):
-            config.pop(clipping.KEY, None)
 
 
 def _drop_observers(

@@ -60,7 +60,6 @@ from decentral.analysis.sweeps.warnings import (
     validity_warnings,
 )
 from decentral.analysis.sweeps.winners import write_winners
-from decentral.compat.sweeps import OLD_CLIPPING
 from decentral.config import own_code
 from decentral.config.options import allowed
 from decentral.config.paths import expand_home
@@ -242,8 +241,6 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
         return None
     with locked(directory), sent_to(outer.say, outer.warn) as received:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
-        if sweep.keeps_clipping:
-            write_atomically(directory / OLD_CLIPPING, b"")
         for line in sweep.notes:
             say(line)
         for warning in config_warnings(sweep):

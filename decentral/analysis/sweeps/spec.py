@@ -32,10 +32,9 @@ from decentral.analysis.sweeps.length import (
 )
 from decentral.analysis.sweeps.shared_options import SharedOptions
 from decentral.compat import clipping
+from decentral.compat.defaults import UPGRADE_KEYS
 from decentral.compat.module_paths import with_earlier_paths
-from decentral.compat.sweeps import began_with_old_clipping
 from decentral.config import reading as configs
-from decentral.config.defaults import UPGRADE_KEYS
 from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
 from decentral.config.limits import check_points
@@ -139,7 +138,6 @@ class Sweep:
         points: The runs, including those that only a finalist needs.
         directory: The directory to which the sweep writes.
         notes: Messages for the user about how the config was expanded.
-        keeps_clipping: Whether runs clip before the average because the sweep began that way.
         has_unequal_batches: Whether the runs differ in an evaluation batch that affects their loss.
     """
 
@@ -149,7 +147,6 @@ class Sweep:
     points: Sequence[Point]
     directory: Path
     notes: Sequence[str] = ()
-    keeps_clipping: bool = False
     has_unequal_batches: bool = False
 
     def as_mapping(self) -> dict[str, Any]:
@@ -205,8 +202,7 @@ def read_sweep(
     asked_seeds = compare.all_seeds
     compare = _with_stored_seeds(compare, directory)
     shared = SharedOptions(raw)
-    old_clipping = cache(lambda: began_with_old_clipping(directory, configs.read))
-    points = _expand(raw, compare, shared, old_clipping)
+    points = _expand(raw, compare, shared)
     shared.check()
     _check_points(points, compare)
     _check_step_times(points, compare)
@@ -217,7 +213,7 @@ def read_sweep(
     size = evaluation_batch.shared_batch_size([p.config for p in points], directory, is_unequal)
     if size is not None:
         raw = configs.override(raw, {evaluation_batch.KEY: size})
-        points = _expand(raw, compare, shared, old_clipping)
+        points = _expand(raw, compare, shared)
         # A method that replaces the whole section `record` does not get the shared size.
         is_unequal = evaluation_batch.batches_matter([point.config for point in points])
         notes.append(
@@ -227,12 +223,7 @@ def read_sweep(
     points = _with_stored_identities(points, directory)
     if kept := [str(seed) for seed in compare.all_seeds if seed not in asked_seeds]:
         notes.append(f"{directory} also has runs with the seeds {', '.join(kept)}, which it keeps")
-    if keeps := any(clipping.KEY in point.keys for point in points) and old_clipping():
-        notes.append(
-            f"this sweep began with the rule {clipping.KEY}=true, and keeps it; to clip the"
-            " mean gradient as DDP does, run the sweep in a new directory"
-        )
-    return Sweep(name, raw, compare, points, directory, notes, keeps, bool(is_unequal))
+    return Sweep(name, raw, compare, points, directory, notes, bool(is_unequal))
 
 
 def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig:
@@ -405,16 +396,10 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     return compare.model_copy(update={"grid": grid, "methods": methods})
 
 
-def _expand(
-    raw: Mapping[str, Any],
-    compare: CompareConfig,
-    shared: SharedOptions,
-    old_clipping: Callable[[], bool],
-) -> list[Point]:
+def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOptions) -> list[Point]:
     """List the sweep's distinct runs by method, grid values and seed, in that order.
 
     `raw` is the config that all runs start from. One-machine reference runs come last.
-    `old_clipping` returns whether the default is to clip gradients before their average.
     """
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
@@ -432,9 +417,6 @@ def _expand(
             config = _load(raw, keys, compare)
             if lacking := shared.lacking(config, method or config.algorithm.name, method_keys):
                 keys = _changes(keys, dict.fromkeys(lacking))
-                config = _load(raw, keys, compare)
-            if clipping.may_matter(config) and (kept := clipping.inherited(config, old_clipping())):
-                keys = _changes(keys, kept)
                 config = _load(raw, keys, compare)
             size = loader_batch_size(config) if BATCH_SIZE in compare.grid else None
             # A run that sets the default size has the identity of one that leaves it to a loader.
@@ -717,12 +699,7 @@ def identify(
         has_earlier_paths: Whether to hash the paths that decentral's modules had in stored configs.
     """
     # Defaults are left out, so that a new option in a later version changes no identity.
-    # Runs that clip before the average keep the identity that they had before that was a key.
-    gradient = config.gradient.model_copy(update={"clip_before_average": False})
-    plain = config.model_copy(update={"gradient": gradient})
-    kept = plain.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
-    if clipping.may_matter(config) and not config.gradient.clip_before_average:
-        kept["clips_mean"] = True
+    kept = clipping.hashed_keys(config, NOT_IN_IDENTITY)
     if budget is not None:
         kept["budget"] = budget.model_dump(exclude_none=True)
     if length is not None:

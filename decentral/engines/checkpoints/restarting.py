@@ -9,7 +9,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from decentral.compat import clipping
 from decentral.compat.checkpoints import Origin
 from decentral.config.epochs import period_of
 from decentral.config.reading import dump, load
@@ -63,7 +62,6 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
     before = run_directory.load_stored(directory / "config.yaml")
     summary = run_directory.read_summary(directory)
     derived: dict[str, Any] = {}  # keys that decentral has set in `before`
-    derived |= clipping.inherited(config, before.gradient.clip_before_average)
     if config.task.is_own and before.task.has_batch_size and not config.task.has_batch_size:
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
     if period_of(config) == EPOCH:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat import clipping
 from decentral.compat.runs import is_same_object_name
 from decentral.config.changes import (
     adjustable_values,
@@ -514,7 +513,6 @@ def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Co
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
     config = with_stored_defaults(config, before)
     stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
-    stored |= clipping.inherited(config, before.gradient.clip_before_average)
     if config.optimizer.train_loss_module is None:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
     if config.ray.fragments_per_shard is None:
