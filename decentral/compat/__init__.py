@@ -4,7 +4,7 @@
 |---|---|---|
 | checkpoints | checkpoints/checkpoints.py | checkpoints.py, workers.py, simulated_sites.py |
 | runs | records/run_directory.py | runs.py, module_paths.py, task_files.py |
-| configs | config/schema.py | defaults.py, clipping.py |
+| configs | config/schema.py | defaults.py, clipping.py, attributes.py |
 | the user's code | records/run_directory.py | code_copies.py |
 | sweeps | analysis/results/stored_sweep.py | sweeps.py |
 | `decentral.save` | wrapper/checkpoint.py, wrapper/saving/folder.py | loops.py |

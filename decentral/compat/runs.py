@@ -38,6 +38,10 @@ def is_same_object_name(stored: str, given: str) -> bool:
     """Compare the names of two objects, without the attributes that have changed since 0.5."""
     changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
     old, new = (re.sub(changed, "", name).removesuffix(">") for name in (stored, given))
+    # Up to 0.16, the place of these attributes in a Task's name depended on when they were set.
+    moved = r" (?:(?:before_step|after_step|evaluate)=\S+|\d+ (?:take_model|_loaders))"
+    if {*re.findall(moved, old)} == {*re.findall(moved, new)}:
+        old, new = re.sub(moved, "", old), re.sub(moved, "", new)
     head, listed, _ = old.partition(" train=[")
     # A list of named tuples was spelled out, and is now counted. task.json compares the data.
     if listed and re.match(rf"{re.escape(head)} \d+ train", new):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from decentral.compat.attributes import hashed_attributes
 from decentral.compat.module_paths import with_earlier_paths
 from decentral.config.objects import ObjectName, name_of
 
@@ -103,7 +104,10 @@ class _Hasher:
         self._is_portable &= type(value).__reduce__ is object.__reduce__
         reduce = copyreg.dispatch_table.get(type(value))
         reduced = value.__reduce_ex__(4) if reduce is None else reduce(value)
-        return [list(part) if isinstance(part, Iterator) else part for part in reduced]
+        parts: list[Any] = [list(part) if isinstance(part, Iterator) else part for part in reduced]
+        if len(parts) > 2 and type(parts[2]) is dict:  # the state, in the protocol of pickle
+            parts[2] = hashed_attributes(type(value), parts[2])
+        return parts
 
     def _sort_key(self, value: Any) -> str:
         if type(value) in SCALARS:

@@ -14,7 +14,6 @@ from typing import Any
 import yaml
 
 from decentral.compat.module_paths import with_current_paths
-from decentral.compat.runs import drop_removed_keys
 from decentral.config.decoding import decode
 from decentral.config.epochs import INTERVALS, in_steps
 from decentral.config.given import (
@@ -78,7 +77,6 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
     raw = override(raw, overrides or {})
     if raw.get("compare") is not None:
         raise UserError("makes this a sweep; run it with decentral compare", "compare")
-    drop_removed_keys(raw)  # users also start new runs from a stored config
     find_files(raw, folder)
     _make_checkpoint_path_absolute(raw)
     config = in_steps(Config(**raw), source if isinstance(source, Config) else None)

@@ -18,6 +18,7 @@ from pydantic import (
     model_validator,
 )
 
+from decentral.compat.runs import drop_removed_keys
 from decentral.config.faults import Fault
 from decentral.config.keys import check_keys, written_out
 from decentral.config.options import validation_error
@@ -634,6 +635,7 @@ class Config(Keys):
     if not TYPE_CHECKING:  # hidden from type checkers, so that editors show the keys above
 
         def __init__(self, /, **keys):
+            drop_removed_keys(keys)  # users also start new runs from a stored config
             keys = written_out(keys, Config)
             check_keys(keys, Config)
             missing = [] if {"steps", "epochs"} & {*keys} else ["steps"]

@@ -244,15 +244,29 @@ class Task:
     before_step: Hook | None = None
     after_step: Hook | None = None
     evaluate: Callable[[Any], Mapping[str, Any]] | None = None
-    _loaders: Mapping[str, Loader] | None = field(default=None, repr=False, kw_only=True)
-    take_model: frozenset[str] = field(init=False, repr=False)
+    take_model: frozenset[str] = field(default_factory=frozenset, init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
+    _loaders: Mapping[str, Loader] | None = field(default=None, repr=False, kw_only=True)
 
-    def __post_init__(self):
-        """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
-        self.loss = model_loss if self.loss is None else self.loss
+    def __post_init__(self) -> None:
+        """Validate the arguments, and convert each to the one form that the engines read."""
         if isinstance(self.warnings, str):
             self.warnings = [self.warnings]
+        self._prepare_functions()
+        self._join_worker_data()
+        loaders = self._unpack_loaders()
+        self._prepare_data_sets(loaders.get("train"))
+        sample = self._add_collators(loaders)
+        loaders = {name: replace(each, data=getattr(self, name)) for name, each in loaders.items()}
+        self._loaders = loaders or None
+        self._check_held_out_keys()
+        if self.accuracy is None and self._may_have_classes(sample):
+            self.accuracy = top1
+
+    def _prepare_functions(self) -> None:
+        """Validate the metrics, the hooks and `evaluate`, and fill in `take_model`."""
+        if self.loss is None:
+            self.loss = model_loss
         named = named_metrics(self.metrics)
         if isinstance(self.metrics, nn.ModuleDict) and self.accuracy is None:
             self.accuracy = named.pop("accuracy", None)
@@ -271,6 +285,9 @@ class Task:
             raise UserError(f"`evaluate` must be a function of a model; got {self.evaluate!r:.80}")
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
+
+    def _join_worker_data(self) -> None:
+        """Convert a list with the data of each worker to one training set and its `shards`."""
         if is_per_worker(self.train):
             if self.shards is not None:
                 raise UserError("`train` lists the data of each worker already; remove `shards`")
@@ -280,13 +297,18 @@ class Task:
                 "only `train` may list the data of each worker; join held-out sets with a"
                 " ConcatDataset, and name each worker's test samples in `test_shards`"
             )
-        loaders = self._unpack_loaders()
+
+    def _prepare_data_sets(self, train_loader: Loader | None) -> None:
+        """Convert the training data and the held-out data to data sets."""
         self.train = as_dataset(self.train, "train")
-        loader = loaders.get("train")
         if not isinstance(self.train, Stream):
-            self.train = prepared(self.train, loader and loader.worker_init)
+            self.train = prepared(self.train, train_loader and train_loader.worker_init)
         for name, data in self.held_out.items():
             setattr(self, name, prepared(as_dataset(data, name)))
+
+    def _add_collators(self, loaders: Mapping[str, Loader]) -> Any:
+        """Give each data set its collator. Return the first training sample, if it was read."""
+        loader = loaders.get("train")
         before = self.data_snapshot()
         with forked_generators():
             self.train, sample = self._with_collator(self.train, self.collate, loader)
@@ -295,26 +317,28 @@ class Task:
                 if name in loaders:
                     collate = loaders[name].collate or plain_collate(self.collate, loaders)
                 is_like_loader = name in loaders or is_collated(self.train)
-                collated = self._with_collator(data, collate, loader if is_like_loader else None)
-                setattr(self, name, collated[0])
+                collated, _ = self._with_collator(data, collate, loader if is_like_loader else None)
+                setattr(self, name, collated)
         before.restore()
-        self._loaders = None
-        for name in "_loaders", BEFORE_STEP, AFTER_STEP, "evaluate":
-            if getattr(self, name) is None:
-                vars(self).pop(name, None)  # stored runs identify a Task by its attributes
-        if loaders:
-            self._loaders = {n: replace(each, data=getattr(self, n)) for n, each in loaders.items()}
+        return sample
+
+    def _check_held_out_keys(self) -> None:
+        """Raise UserError unless the samples of each held-out set have the keys of `train`."""
         keys = keys_of(self.train)
         for name, data in self.held_out.items():
             if not is_collated(data) and keys_of(data) != keys:
                 raise UserError(
                     f"`{name}` must have the keys of `train`, {keys}; got {keys_of(data)}"
                 )
+
+    def _may_have_classes(self, sample: Any) -> bool:
+        """Return whether top-1 accuracy may apply, given the first training `sample`."""
+        if "loss" in self.take_model:
+            return False
+        if self.collate or self.test_collate:  # only the first batch of an evaluation will show
+            return True
         target = target_of(sample)
-        has_classes = is_flat(target) and is_integer(torch.as_tensor(target))
-        # With a collator, only the first batch of the evaluation shows whether there are classes.
-        if (has_classes or self.collate or self.test_collate) and "loss" not in self.take_model:
-            self.accuracy = top1 if self.accuracy is None else self.accuracy
+        return is_flat(target) and is_integer(torch.as_tensor(target))
 
     def _unpack_loaders(self) -> dict[str, Loader]:
         """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""

@@ -46,8 +46,7 @@ class Prepared(Subset[Any]):
         return getattr(self.dataset, name)
 
     def __getstate__(self) -> dict[str, Any]:
-        # Stored runs identify a Task by a hash that includes `_first_reader`.
-        return vars(self) | {"_process": None, "_first_reader": None}
+        return vars(self) | {"_process": None}
 
     def __getitem__(self, index: Any) -> Any:
         return self.__getitems__([index])[0]

@@ -1,0 +1,96 @@
+"""Objects have the names and hashes under which release 0.16 has stored them."""
+
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+from decentral import Task
+from decentral.compat.runs import is_same_object_name
+from decentral.config.object_hashes import hashes_of
+from decentral.config.objects import name_of
+
+DATA = torch.arange(12.0).view(6, 2), torch.arange(6) % 2
+
+
+class OwnTask(Task):
+    pass
+
+
+class WithEpochs(TensorDataset):
+    def set_epoch(self, epoch):
+        pass
+
+
+def loss_of_model(model, batch):
+    return cross_entropy(model(batch[0]), batch[1])
+
+
+def hook(model, now):
+    pass
+
+
+def evaluate(model):
+    return {}
+
+
+def task_of(case):
+    model = torch.nn.Linear(2, 2)
+    loader = DataLoader(TensorDataset(*DATA), 2)
+    if case == "subclass":
+        return OwnTask(model, cross_entropy, DATA)
+    if case == "hooks":
+        return Task(model, loss_of_model, loader, after_step=hook, evaluate=evaluate)
+    if case == "assigned":
+        task = Task(model, loss_of_model, loader)
+        task.evaluate = evaluate
+        task.before_step = hook
+        return task
+    arguments = {
+        "plain": (cross_entropy, DATA, DATA),
+        "loader": (loss_of_model, loader),
+        "epochs": (cross_entropy, WithEpochs(*DATA)),
+    }
+    return Task(model, *arguments[case])
+
+
+# Release 0.16 has computed these values.
+STORED = {
+    "plain": (
+        "c53605bf423ea9ab",
+        "Task model=Linear loss=cross_entropy 6 train 6 test accuracy=top1",
+    ),
+    "loader": (
+        "b62cd856337b3672",
+        "Task model=Linear loss=loss_of_model 6 train 1 take_model 1 _loaders",
+    ),
+    "epochs": ("87afb8ac4cab43a2", "Task model=Linear loss=cross_entropy 6 train accuracy=top1"),
+    "hooks": (
+        "6296beeed20dd520",
+        "Task model=Linear loss=loss_of_model 6 train after_step=hook evaluate=evaluate"
+        " 1 take_model 1 _loaders",
+    ),
+    "subclass": (
+        "83ba19d6f01c5d61",
+        "OwnTask model=Linear loss=cross_entropy 6 train accuracy=top1",
+    ),
+    "assigned": (
+        "135746a0bb0ab8c1",
+        "Task model=Linear loss=loss_of_model 6 train 1 take_model 1 _loaders"
+        " evaluate=evaluate before_step=hook",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", STORED)
+def test_a_task_keeps_its_hash_and_name(case):
+    content, name = STORED[case]
+    task = task_of(case)
+    assert hashes_of(task).content == content
+    assert is_same_object_name(f"__main__:<{name}>", name_of(task))
+    if case != "assigned":  # reports group runs by the exact name
+        assert name_of(task) == f"__main__:<{name}>"
+
+
+def test_a_task_with_another_hook_has_another_name():
+    assert not is_same_object_name(name_of(task_of("hooks")), name_of(task_of("assigned")))
