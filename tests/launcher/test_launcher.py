@@ -912,18 +912,22 @@ def test_the_generator_of_a_sampler_counts_too():
     assert Batches(DataLoader(range(8), 2, sampler=sampler), seed=0).preferred_seed == 7
 
 
-@pytest.mark.parametrize("has_seeds", [True, False])
-@pytest.mark.nightly_except("True")
-def test_a_resumed_run_keeps_its_order(has_seeds, launch, tmp_path):
-    def begin(worker):
-        if not has_seeds:  # as in the checkpoints of earlier releases
-            state_dict = worker.state_dict
-            worker.state_dict = lambda: state_dict() | {"order_seeds": None}
-        return read_samples(worker, [None], steps=2)
-
-    before = launch(begin, 2, out=tmp_path / "run")
+def test_a_resumed_run_keeps_its_order(launch, tmp_path):
+    before = launch(partial(read_samples, seeds=[None], steps=2), 2, out=tmp_path / "run")
     after = launch(partial(read_samples, seeds=[None]), 2, out=tmp_path / "run", resume=True)
     assert sorted(sample for (loop,) in before + after for sample in loop) == [*range(32)]
+
+
+@pytest.mark.nightly
+def test_a_checkpoint_without_seeds_continues_in_the_order_of_the_generator(launch, tmp_path):
+    def begin(worker):
+        state_dict = worker.state_dict
+        worker.state_dict = lambda: state_dict() | {"order_seeds": None}
+        return read_samples(worker, [3], steps=2)
+
+    launch(begin, 2, out=tmp_path / "run")
+    after = launch(partial(read_samples, seeds=[5]), 2, out=tmp_path / "run", resume=True)
+    assert after == [[samples_in_order(5, 4, offset, steps=2)] for offset in range(2)]
 
 
 def test_the_seed_reaches_numpy_and_random(launch):
