@@ -9,7 +9,7 @@ quantizes or sparsifies the pseudo-gradient (compression.py):
     phi   <- outer step along the mean of all Q(d)        outer_step
     theta <- a merge of theta and phi                     blend_, or with_progress
 
-rules/outer_steps.py and bucket/fragment.py decide when to do this and how to take the mean. Each
+rules/outer_steps.py and sites/fragment.py decide when to do this and how to take the mean. Each
 chooses its own fragments and merge. Checkpoints and buckets depend on the fragment boundaries, so
 no way of cutting may change.
 """

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 State = dict[str, Any]
-Tagged = tuple[str, Any]  # (type name, content), as simulator/sites/stacked.py stores an object
+Tagged = tuple[str, Any]  # (type name, content), as simulated/stacked.py stores an object
 
 # Release 0.3 stored a list of values for each part of a site, in this order.
 FIELDS_OF_0_3 = {

@@ -1,6 +1,6 @@
 """The options whose defaults depend on the run, or have changed since release 0.14.
 
-engines/experiment.py writes their values into the config, so each run stores them. A stored config
+engines/resolving.py writes their values into the config, so each run stores them. A stored config
 that omits one was therefore written by an earlier release, and has that release's default, which
 compat/defaults.py lists.
 """

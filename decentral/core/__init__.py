@@ -1,4 +1,4 @@
-"""Decentralised SGD itself. This folder trains alone, as examples/core.py shows.
+"""Decentralised SGD itself. This folder trains alone: see examples/core_only.py.
 
 It imports only utils/ and errors.py. docs/design.md has the order in which to read it.
 

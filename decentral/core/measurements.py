@@ -11,9 +11,10 @@ import torch
 from torch import Tensor
 
 from decentral.core.comm import BLOCK_BYTES, accumulation_dtype, blocks_at_once, is_finite
-from decentral.core.norms import nonzero, norm
+from decentral.core.norms import norm
 from decentral.core.segment import Report, Segment
 from decentral.utils.counter_random import hash64, signs
+from decentral.utils.tensors import nonzero
 
 CHECK_EVERY = 32  # steps between two checks for non-finite losses
 SKETCH_SIZE = 251  # a prime, so that the rows of a sketch do not line up with those of a matrix

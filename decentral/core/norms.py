@@ -24,8 +24,3 @@ def norm(x: Tensor) -> Tensor:
         size = BLOCK_SIZE if part.shape[-1] % BLOCK_SIZE == 0 else part.shape[-1]
         blocks.append(torch.linalg.vector_norm(part.unflatten(-1, (-1, size)), dim=-1, dtype=dtype))
     return torch.linalg.vector_norm(torch.cat(blocks, -1), dim=-1, dtype=torch.float64).to(dtype)
-
-
-def nonzero(count: Tensor) -> Tensor:
-    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
-    return count + (count == 0)

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor
 
 from decentral.core.comm import accumulation_dtype
-from decentral.core.norms import nonzero, norm
+from decentral.core.norms import norm
+from decentral.utils.tensors import nonzero
 
 
 def clip_coefficient(length: Tensor, max_norm: float) -> Tensor:

@@ -117,7 +117,7 @@ class Replica:
             Checkpoints do not include them.
         buffers: The model's float buffers, [..., B].
         comm: The exchanges themselves, such as `mix`, `minimum` and `swap`, and the number of
-            workers `n`: see network/comm.py. They do not weight workers by their samples.
+            workers `n`: see core/comm.py. They do not weight workers by their samples.
         step: Number of the current step, starting at 0.
         averaging: With whom the schedule averages in the current step: `Averaging.NOBODY`,
             `NEIGHBOURS`, `GROUP` or `EVERYONE`.

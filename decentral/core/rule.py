@@ -6,13 +6,12 @@ features require a built-in class: fragments and delayed outer steps (`OuterStep
 gradients (`QuantizedParallel`).
 """
 
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-if TYPE_CHECKING:
-    from torch import Tensor
+from torch import Tensor
 
-    from decentral.core.averaging.models import ModelAverage
-    from decentral.core.replica import Replica
+from decentral.core.averaging.models import ModelAverage
+from decentral.core.replica import Replica
 
 Requirement = Literal[
     "doubly stochastic",

@@ -100,7 +100,7 @@ class Segment:
     measures_drift: bool = False  # only where `record` is set too
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
-    pace: tuple[float, ...] | None = None  # of each worker: see topology/timing/pace.py
+    pace: tuple[float, ...] | None = None  # of each worker: see core/pace.py
     has_new_lr: bool = False  # whether the config's learning rates replace those of a checkpoint
     reduce_lr: Callable[[float], float] | None = None  # of an initial rate, after a plateau
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator

@@ -1,7 +1,7 @@
-"""What workers send, and how it travels. comm.py has the interface, `Comm`.
+"""What workers send, and how it travels. core/comm.py has the interface, `Comm`.
 
-stacked.py implements it with matrix products for the simulator, and peer.py with messages, which
-transport.py and tcp/ carry. codecs/ compresses tensors, and averaging/ averages with a codec.
+peer.py implements it with messages, which transport.py and tcp/ carry.
+codecs/ compresses tensors, and averaging/ averages with a codec.
 rendezvous/ reconnects the workers after a failure, and faults.py has the scripted faults.
 """
 

@@ -53,7 +53,7 @@ class Arrived:
 class Round:
     """A site's state for the current round of a fragment. Times are on the site's clock.
 
-    Checkpoints of the simulator store the fields by name (simulator/sites/stacked.py).
+    Checkpoints of the simulator store the fields by name (simulated/stacked.py).
     """
 
     head: Head

@@ -64,7 +64,7 @@ class Site:
         peers: The number of other sites included in that estimate.
     """
 
-    # Checkpoints of the simulator store these attributes by name (simulator/sites/stacked.py).
+    # Checkpoints of the simulator store these attributes by name (simulated/stacked.py).
     remembers = (
         *("turns", "unsent", "offered", "steps", "beats", "sites", "peers"),
         *("_carried", "_counted_lr", "_stepped_s", "_step_s", "_again_s"),

@@ -39,7 +39,7 @@ class Standing:
         leaving_s: The time at which the site began to wait for its last round.
     """
 
-    # Checkpoints of the simulator store these attributes by name (simulator/sites/stacked.py).
+    # Checkpoints of the simulator store these attributes by name (simulated/stacked.py).
     remembers = (
         *("trouble", "_lost", "_late", "_misses", "_said", "_warned_s"),
         *("_recent_steps_s", "_catch_up_until_s"),

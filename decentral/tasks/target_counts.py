@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from decentral.core.norms import nonzero
 from decentral.errors import UserError
 from decentral.tasks.weights import Compared, mean_over_targets, total_weight
+from decentral.utils.tensors import nonzero
 
 CROSS_ENTROPIES = (functional.cross_entropy, functional.nll_loss)
 SUMS = (torch.sum, Tensor.sum)

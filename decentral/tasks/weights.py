@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.overrides import handle_torch_function, has_torch_function
 
-from decentral.core.norms import nonzero
+from decentral.utils.tensors import nonzero
 
 
 class Compared(NamedTuple):

@@ -51,7 +51,7 @@ def require(topology: Topology, requirement: str, method: str) -> None:
 
     Args:
         topology: the topology to check.
-        requirement: a value of `Requirement` in training/rule.py, such as "doubly stochastic".
+        requirement: a value of `Requirement` in core/rule.py, such as "doubly stochastic".
         method: the name of the method, for the error message.
     """
     name = topology.name

@@ -9,7 +9,7 @@ zero_grad, backward, step. Each step runs the same step rule as `decentral run`.
 
 The returned optimizer (optimizer.py) delegates to a strategy: peers/ for a process group,
 elastic.py under `decentral.launch`, and site/ for a bucket. core/ holds what the strategies share,
-bucket/ the protocol of sites, and checkpoint.py and saving/ save and load all workers. hf.py,
+and checkpoint.py and saving/ save and load all workers. hf.py,
 lightning/ and trainers/ have the callbacks for trainers, and comm_hook/ the hook for DDP.
 """
 
@@ -28,7 +28,7 @@ _MODULES = {"AveragingOptimizer": "optimizer", "turn_off": "core.ddp", "wrap": "
 
 
 def __getattr__(name: str) -> Any:
-    """Import `name` when it is first used, so that bucket/ and comm_hook/ load without `wrap`."""
+    """Import `name` when it is first used, so that comm_hook/ loads without `wrap`."""
     if name not in _MODULES:
         return lazy_modules(__name__, "optimizer")(name)
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

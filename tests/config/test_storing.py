@@ -14,7 +14,7 @@ import yaml
 from torch import nn
 
 import decentral
-from decentral.config.reading import dump, load, with_expanded_path
+from decentral.config.reading import REMOVE, dump, load, with_expanded_path
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import check_same_config
@@ -98,7 +98,7 @@ def test_a_run_resumes_with_an_object_that_its_task_modifies(tmp_path):
     with pytest.raises(UserError, match="To continue anyway, delete this key"):
         decentral.resume(tmp_path, **other)
     file = tmp_path / "config.yaml"
-    file.write_text(dump(load(file, {"task.setting": None})))
+    file.write_text(dump(load(file, {"task.setting": REMOVE})))
     assert "task.setting has changed" in str(decentral.resume(tmp_path, **other).summary)
 
 

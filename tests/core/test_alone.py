@@ -72,7 +72,7 @@ def test_the_example_equals_the_simulator():
         shards=torch.arange(len(targets)).split(1),
     )
     simulated = decentral.run(
-        engine="sim",
+        {"engine": "sim"},
         workers=example["WORKERS"],
         steps=example["STEPS"],
         task={"name": task, "batch_size": 1},

@@ -41,7 +41,7 @@ from decentral.config.limits import check_points
 from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
-from decentral.config.schema import Config
+from decentral.config.schema import Config, as_name
 from decentral.config.storing import object_keys
 from decentral.config.sweep_keys import lookup, override_sweep
 from decentral.engines.checkpoints.resuming import with_first_defaults
@@ -652,7 +652,7 @@ def _point(
             )
     config = without_unused_topology(config, describes_network)
     method = name or config.algorithm.name
-    config = config.model_copy(update={"name": method})
+    config = config.model_copy(update={"name": as_name(method)})
     resolved = config.model_dump()
     values = {key: value for key in compare.grid if (value := lookup(resolved, key)) is not None}
     return Point(config, method, values, identify(config, content, compare.budget), compare.budget)

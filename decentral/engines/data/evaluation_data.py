@@ -11,7 +11,7 @@ from decentral.engines.data.training_data import TrainingData
 from decentral.tasks import Data, Stream, length
 from decentral.tasks.data import BatchedDataset, collator_of, with_collator
 from decentral.tasks.loaders import InBatches
-from decentral.tasks.own_test import extra_samples, select_worker_test_samples
+from decentral.tasks.sampling.own_test import extra_samples, select_worker_test_samples
 from decentral.tasks.sampling.sampler_order import Epoch
 from decentral.tasks.task import loaders_of, order_of
 

@@ -42,7 +42,7 @@ from decentral.tasks.batches.collation import require_target, size_of, target_of
 from decentral.tasks.batches.nests import cloned, map_leaves, moved, tensors_in
 from decentral.tasks.data import is_integer
 from decentral.tasks.metrics import entries_of, is_scalar, numbers_of
-from decentral.tasks.own_test import random_parts
+from decentral.tasks.sampling.own_test import random_parts
 from decentral.tasks.target_counts import TargetCounts, loss_factors
 from decentral.tasks.task import (
     NoAccuracy,

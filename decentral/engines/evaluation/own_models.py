@@ -16,7 +16,7 @@ from decentral.engines.evaluation.scoring import BeforeBatch, Scoring
 from decentral.engines.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
 from decentral.tasks import length
-from decentral.tasks.own_test import random_parts
+from decentral.tasks.sampling.own_test import random_parts
 from decentral.training.model.flat_model import FlatModel
 
 LOSSES = ("_loss", f"_loss{BEFORE_AVERAGE}")  # the suffixes of their names

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 
 from decentral.core.measurements import squared_norm
-from decentral.core.norms import nonzero
 from decentral.core.reduction import Reduction
 from decentral.engines.simulator.stacked_batches import Selection
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.module_pass import PassResults
+from decentral.utils.tensors import nonzero
 
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
 

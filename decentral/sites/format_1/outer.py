@@ -1,4 +1,4 @@
-"""The outer steps of format 1: the equations of bucket/fragment.py with k = 0, without pieces."""
+"""The outer steps of format 1: the equations of sites/fragment.py with k = 0, without pieces."""
 
 from collections.abc import Iterator, Sequence
 

@@ -18,8 +18,8 @@ from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.model.function_devices import move_function_
 from decentral.training.model.modes import start_training
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
-from decentral.utils.dtypes import by_dtype
 from decentral.utils.states import copy_to_host
+from decentral.utils.tensors import by_dtype
 
 type Tensors = tuple[Tensor, ...]
 QUEUES = "_decentral_queues"  # the attribute of a model that names its queues

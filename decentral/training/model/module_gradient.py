@@ -15,7 +15,6 @@ from torch.autograd.graph import Node
 
 from decentral.core.comm import accumulation_dtype
 from decentral.core.measurements import squared_norm
-from decentral.core.norms import nonzero
 from decentral.core.reduction import Reduction
 from decentral.core.segment import Batches
 from decentral.network.stopwatch import Stopwatch
@@ -29,7 +28,7 @@ from decentral.training.model.gradients import gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
-from decentral.utils.dtypes import by_dtype
+from decentral.utils.tensors import by_dtype, nonzero
 
 LARGE_BYTES = 2**19  # to zero a gradient of this size takes a CPU longer than to call a hook
 

@@ -8,8 +8,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.utils.dtypes import by_dtype
 from decentral.utils.numbers import Fraction, NonNegative
+from decentral.utils.tensors import by_dtype
 
 
 class Lamb(torch.optim.Optimizer):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.utils.dtypes import by_dtype
+from decentral.utils.tensors import by_dtype
 from decentral.wrapper.core.checks import (
     LoadedWeights,
     check_no_master_weights,

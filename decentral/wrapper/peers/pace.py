@@ -43,7 +43,7 @@ class StepTimer:
 
 
 class MeasuredPace:
-    """Determines the fraction of steps in which this worker trains. See topology/timing/pace.py.
+    """Determines the fraction of steps in which this worker trains. See core/pace.py.
 
     Attributes:
         fraction: That fraction. It is 1 until the workers have exchanged their step times.

@@ -21,7 +21,7 @@ from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.tasks import fetch
-from decentral.tasks.own_test import random_parts
+from decentral.tasks.sampling.own_test import random_parts
 from tests.helpers.rendezvous import alone
 
 

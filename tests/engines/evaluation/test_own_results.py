@@ -14,7 +14,7 @@ from decentral.engines.evaluation.own_models import columns
 from decentral.engines.experiment import build
 from decentral.records.run_directory import read_workers
 from decentral.tasks import fetch
-from decentral.tasks.own_test import random_parts, select_worker_test_samples
+from decentral.tasks.sampling.own_test import random_parts, select_worker_test_samples
 
 UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.1}}
 

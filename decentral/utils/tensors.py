@@ -1,4 +1,4 @@
-"""Groups tensors for torch's `_foreach_` operations."""
+"""Small helpers for tensors."""
 
 from collections.abc import Sequence
 
@@ -14,3 +14,8 @@ def by_dtype(*lists: Sequence[Tensor]) -> list[tuple[list[Tensor], ...]]:
     for tensors in zip(*lists, strict=True):
         groups.setdefault(tuple(tensor.dtype for tensor in tensors), []).append(tensors)
     return [tuple(map(list, zip(*group, strict=True))) for group in groups.values()]
+
+
+def nonzero(count: Tensor) -> Tensor:
+    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
+    return count + (count == 0)
