@@ -1,14 +1,21 @@
 """Objects have the names and hashes under which release 0.16 has stored them."""
 
+import pickle
+
+import networkx as nx
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-from decentral import Task
+from decentral import Bucket, Task
+from decentral.algorithms import Algorithm, Averaging, RuleState
 from decentral.compat.runs import is_same_object_name
 from decentral.config.object_hashes import hashes_of
 from decentral.config.objects import name_of
+from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.schedules import Every, Never
+from decentral.core.topology import Topology
 
 DATA = torch.arange(12.0).view(6, 2), torch.arange(6) % 2
 
@@ -94,3 +101,33 @@ def test_a_task_keeps_its_hash_and_name(case):
 
 def test_a_task_with_another_hook_has_another_name():
     assert not is_same_object_name(name_of(task_of("hooks")), name_of(task_of("assigned")))
+
+
+def test_classes_of_the_core_keep_the_names_and_hashes_of_their_earlier_modules():
+    method = Algorithm(AdaptThenCombine(), Averaging.NEIGHBOURS, Every(3))
+    topology = Topology("x", (nx.path_graph(2),), (), "uniform")
+    objects = method, AdaptThenCombine, RuleState(("a",)), topology
+    assert [hashes_of(each).content for each in objects] == [
+        "2438ce654c470d6c",
+        "e598a71599f2a281",
+        "c316e7ad7e3f09f3",
+        "316961a29e00b92e",
+    ]
+    stored = "decentral.algorithms.rules.adapt_then_combine:AdaptThenCombine"
+    assert name_of(AdaptThenCombine) == stored
+
+
+@pytest.mark.parametrize(
+    ("path", "found"),
+    [
+        ("topology.core\nTopology", Topology),
+        ("wrapper.bucket\nBucket", Bucket),
+        ("network.comm\nAveraging", Averaging),
+        ("training.rule\nRuleState", RuleState),
+        ("algorithms.schedules\nEvery", Every),
+        ("algorithms.schedules\nNever", Never),
+        ("algorithms.rules.adapt_then_combine\nAdaptThenCombine", AdaptThenCombine),
+    ],
+)
+def test_a_pickle_finds_a_class_that_has_moved(path, found):
+    assert pickle.loads(f"cdecentral.{path}\n.".encode()) is found
