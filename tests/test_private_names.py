@@ -66,6 +66,7 @@ ALLOWED = {
     "training/model/buffer_caches.py": "the version of a buffer",
     "wrapper/core/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "tells Lightning from a GradScaler by the caller's frame",
+    "wrapper/core/state.py": "reaches the process in which `async_save` writes",
     "wrapper/core/strategy.py": "unscales gradients",
     "wrapper/site/schedule.py": "resets a scheduler and its parts",
     "wrapper/site/buffers.py": "buffers that are not persistent",

@@ -22,6 +22,7 @@ from decentral.core.schedules import Every, Never, Schedule
 from decentral.core.segment import Averaging
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
+from decentral.network.averaging.encoded import start_change
 from decentral.network.averaging.models import (
     Exact,
     ExactGossip,
@@ -140,6 +141,7 @@ class Algorithm(Method):
             averages[Averaging.NEIGHBOURS] = self.rule.custom_gossip
         return AveragingOptions(
             wire=self.wire,
+            start_change=start_change,
             averages=averages,
             overlap=bool(self.overlap),
             quantizes=self.bits is not None,

@@ -18,9 +18,11 @@ from decentral.core.gradient import FunctionGradient
 from decentral.core.keys import Keys
 from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.method import Method
+from decentral.core.replica import AveragingOptions
 from decentral.core.segment import Segment
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
+from decentral.network.averaging.encoded import start_change
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.messages import muted
 
@@ -72,6 +74,7 @@ def _first_model(algorithm: Algorithm, others_scale: float | None, seed: int = 0
                 LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, lr=0.1)),
                 _Echo(is_stacked=others_scale is not None),
                 Keys.from_seed(0, workers),
+                AveragingOptions(start_change=start_change),
             )
             for step in range(STEPS):
                 averages = algorithm.schedule.averages and (step + 1) % PERIOD == 0

@@ -14,11 +14,13 @@ from decentral.core.keys import Keys
 from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.method import Method
 from decentral.core.mixing import Mixing
+from decentral.core.replica import AveragingOptions
 from decentral.core.rule import StepRule
 from decentral.core.segment import Averaging, Segment
 from decentral.core.stacked import StackedComm
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
+from decentral.network.averaging.encoded import start_change
 from decentral.topology import Topology
 from decentral.training.recovery import Repair
 
@@ -76,7 +78,8 @@ def _replica(rule: StepRule, topology: Topology) -> SynchronousReplica:
         LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, lr=1.0)),
         StackedComm(topology.n, Mixing(topology), torch.float64),
         Keys(torch.zeros(topology.n, dtype=torch.int64), torch.zeros((), dtype=torch.int64)),
-        repair=Repair(),
+        AveragingOptions(start_change=start_change),
+        Repair(),
     )
 
 

@@ -83,7 +83,7 @@ def with_implied_options(config: Config) -> Config:
     """
     if (schedule := config.lr_schedule) is None:
         return config
-    implied: dict[str, Any] = {} if config.epochs is None else {"interval": "step"}
+    implied: dict[str, Any] = {"interval": "step"}
     if schedule.name == "linear":
         implied["total_iters"] = 5
     if schedule.name == "plateau" and config.record.metric_for_best_model is None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -36,12 +36,6 @@ NOT_PASSED = (
     "a step rule must pass the result of replica.local_step(sends=True) to replica.average, and"
     " this one does not; write replica.average(replica.local_step(sends=True)), or omit sends"
 )
-
-
-class Wire(Protocol):
-    """A codec for the messages between neighbours: see network/codecs/."""
-
-    def start_change(self, comm: Comm, v: Tensor, step: int, key: Tensor) -> Pending: ...
 
 
 class OuterOptimizer(Protocol):
@@ -77,6 +71,7 @@ class AveragingOptions:
         outer_device: Device of the outer optimizer's state. Defaults to the device of x.
         outer_threads: Number of threads for outer steps. Defaults to torch's current setting.
         wire: Codec for the models that neighbours send each other.
+        start_change: Gossips a tensor with such a codec: see `Replica.start_change`.
         averages: The averages of the model that replace the plain ones, by who averages.
         overlap: Whether `averages` travel while the following gradients are computed.
         quantizes: Whether `averages` send differences from the last global average.
@@ -93,7 +88,8 @@ class AveragingOptions:
     outer: OuterOptimizer | None = None
     outer_device: torch.device | str | None = None
     outer_threads: int | None = None
-    wire: Wire | None = None
+    wire: Any = None
+    start_change: Callable[[Comm, Tensor, int, Any, Tensor], Pending] | None = None
     averages: Mapping[Averaging, ModelAverage] = field(default_factory=dict)
     overlap: bool = False
     quantizes: bool = False
@@ -401,13 +397,14 @@ class Replica:
         if buffers.numel():
             buffers.copy_(self.buffer_averages.result(buffers, message, self.comm.n))
 
-    def start_change(self, v: Tensor, step: int, wire: Wire) -> Pending:
+    def start_change(self, v: Tensor, step: int, wire: Any) -> Pending:
         """Start gossiping v, encoded by the codec `wire`, and return a function that waits.
 
         That function returns the change to add to v: sum_j W(step)_ij (Q_j - Q_i), where Q_j is
         worker j's v after encoding and decoding.
         """
-        return wire.start_change(self.comm, v, step, self.key())
+        assert self._options.start_change is not None, "the core has no codecs of its own"
+        return self._options.start_change(self.comm, v, step, wire, self.key())
 
     def start_exact(self, v: Tensor, averaging: Averaging, step: int) -> Pending:
         """Start averaging v without a codec, and return a function that waits for the average."""

@@ -121,6 +121,7 @@ def run_on_gpus(
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LD_PRELOAD", str(compiled()))
         patch.setenv("CUDA_VISIBLE_DEVICES", "0")
+        patch.setenv("NCCL_COMM_BLOCKING", "1")  # as in a worker's actor
         patch.setattr(processes, "_PROCESSES", _PROCESSES)
         spawn = processes.multiprocessing.get_context("spawn")  # so that they preload the library
         patch.setattr(processes, "new_context", lambda: spawn)

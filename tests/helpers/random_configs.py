@@ -122,7 +122,7 @@ def value(rng, name, annotation=None, default=None):
     if name == "ddp_recipe":  # false is the same as the default
         return True
     for part in parts_of(annotation):
-        if get_origin(part) is Literal or part is bool:
+        if (get_origin(part) is Literal and get_args(part) != (default,)) or part is bool:
             return rng.choice([v for v in get_args(part) or (True, not default) if v != default])
         if inspect.isclass(part) and issubclass(part, BaseModel):
             return options(rng, part)

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from decentral.config.reading import load
 from decentral.core.segment import merge_workers
+from decentral.engines.cluster.calls import training
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.engine import RunEngine
@@ -109,7 +110,7 @@ class OneProcess:
     def train(self, segment, ahead=()):
         self._shared.forget_mean()
         reports = [None] * len(self.members)
-        dist.all_gather_object(reports, self._worker.run([segment])[0][0])
+        dist.all_gather_object(reports, training.run_segments(self._worker, [segment])[0][0])
         return merge_workers(reports)
 
     def _call(self, method, *arguments, only=None):

@@ -1,5 +1,6 @@
 """A task's `before_step` and `after_step` give the weights of a plain loop, on both engines."""
 
+import copy
 from functools import partial
 from types import SimpleNamespace
 
@@ -338,12 +339,14 @@ def test_the_moving_average_sees_the_weights_after_the_hook():
 
 
 def test_the_length_of_a_run_in_epochs_follows_its_workers():
-    seen = []
-    task = task_with(before_step=lambda model, now: seen.append(now))
+    def before_step(model, now):
+        model.now = now.step, now.steps, now.epoch
+
+    task = task_with(before_step=before_step)
     faults = [{"kind": "kill", "worker": 2, "step": 4}]
     result = run(task, workers=3, steps=None, epochs=3, faults=faults, on_worker_failure="shrink")
     last = result.summary["final"]["step"]
-    assert (last, seen[-1].step, seen[-1].steps, seen[-1].epoch) == (16, 15, 16, 2)
+    assert (last, *result.model.now) == (16, 15, 16, 2)
 
 
 def test_a_worker_that_joins_gets_what_earlier_calls_have_set():
@@ -402,7 +405,7 @@ def test_a_hook_must_keep_the_layers(index, layer):
         run(task_with(before_step=before_step))
 
 
-def test_a_teacher_outside_of_the_model_is_refused():
+def test_a_teacher_outside_of_the_model_trains_like_one_inside():
     def loss(model, batch):
         return F.mse_loss(model(batch[0]), teacher(batch[0].flip(1)))
 
@@ -411,8 +414,13 @@ def test_a_teacher_outside_of_the_model_is_refused():
 
     teacher = mlp().double().requires_grad_(False)
     before = teacher[0].weight.clone()
-    with pytest.raises(decentral.UserError, match=r"after_step changes teacher\.0\.weight"):
-        run(task_with(loss=loss, after_step=follow))
+    outside = run(task_with(loss=loss, after_step=follow))
+    inside = task_with(
+        loss=lambda model, batch: F.mse_loss(model(batch[0]), model.teacher(batch[0].flip(1))),
+        after_step=lambda model, now: model.teacher[0].weight.lerp_(model[0].weight, 0.1),
+    )
+    vars(inside.model)["teacher"] = teacher
+    assert [*outside.metrics.loss] == pytest.approx([*run(inside).metrics.loss], rel=1e-12)
     assert teacher[0].weight.equal(before)
 
 
@@ -446,7 +454,7 @@ def test_a_loss_that_uses_the_users_original_is_refused_beside_a_hook():
         run(task)
 
 
-def test_after_step_may_not_change_an_outer_variable_that_a_layer_reads():
+def test_after_step_may_change_an_outer_variable_that_a_layer_reads():
     class Shifted(nn.Identity):
         def forward(self, x):
             return x - state["centre"]
@@ -455,8 +463,20 @@ def test_after_step_may_not_change_an_outer_variable_that_a_layer_reads():
         state["centre"] = model[1].bias.mean().item()
 
     state = {"centre": 0.0}
-    with pytest.raises(decentral.UserError, match=r"changes state\.centre through an outer"):
-        run(task_with(nn.Sequential(Shifted(), *mlp()), after_step=after_step))
+
+    class ByAttribute(nn.Identity):
+        centre = 0.0
+
+        def forward(self, x):
+            return x - self.centre
+
+    def set_attribute(model, now):
+        model[0].centre = model[1].bias.mean().item()
+
+    layers = mlp()
+    found = run(task_with(nn.Sequential(Shifted(), *layers), after_step=after_step))
+    right = run(task_with(nn.Sequential(ByAttribute(), *layers), after_step=set_attribute))
+    assert [*found.metrics.loss] == pytest.approx([*right.metrics.loss], rel=1e-12)
 
 
 SETTINGS = SimpleNamespace(scale=1.0)
@@ -475,7 +495,7 @@ class Scaler:
 
 
 @pytest.mark.parametrize("bound_by", ["the loss", "a partial hook", "a method"])
-def test_a_hook_may_not_change_global_settings_of_which_workers_have_copies(bound_by):
+def test_a_hook_may_change_global_settings_that_other_objects_hold(bound_by):
     def before_step(model, now):
         SETTINGS.scale = now.step / now.steps
 
@@ -486,8 +506,12 @@ def test_a_hook_may_not_change_global_settings_of_which_workers_have_copies(boun
         model[1].register_forward_hook(partial(scale_output, settings=SETTINGS))
     else:
         model[1].register_forward_hook(Scaler(SETTINGS).hook)
-    with pytest.raises(decentral.UserError, match=r"\.settings\.scale through an outer variable"):
-        run(task_with(model, loss, before_step=before_step))
+    initial = copy.deepcopy(model.state_dict())
+    result = run(
+        task_with(model, loss, before_step=before_step), steps=1, **{"optimizer.weight_decay": 0.0}
+    )
+    # The scale of the only step is 0, so the first layer gets no gradient.
+    torch.testing.assert_close(result.model[0].weight, initial["0.weight"].double())
     assert SETTINGS.scale == 1.0
 
 
@@ -511,8 +535,9 @@ def test_a_global_variable_is_not_mistaken_for_an_attribute():
     def loss(output, target):
         return output.square().add(1).log().mean()
 
-    run(task_with(mlp(), loss, after_step=lambda _, now: log.append(now.step)))
-    assert log
+    hooks = {"after_step": lambda _, now: log.append(now.step)}
+    result = run(task_with(mlp(), loss, **hooks, evaluate=lambda _: {"calls": len(log)}))
+    assert result.summary["final"]["eval_calls"] == STEPS
 
 
 def test_a_hook_that_reaches_only_the_users_original_is_refused():

@@ -18,8 +18,10 @@ from decentral.errors import PeerError
 from decentral.network.averaging.error_feedback import feeding, finish_mean
 from decentral.network.codecs.encoding import (
     Codec,
+    Compressor,
     Encoding,
     Mean,
+    Whole,
     encoding_for_mean,
     ordered_mean,
 )
@@ -162,3 +164,15 @@ def has_marker(messages: Tensor, marker: int) -> Tensor:
     The last three bytes suffice, because an ordinary message ends with a finite scale.
     """
     return (messages[..., -3:] == marker).all(dim=-1)
+
+
+def start_change(comm: Comm, v: Tensor, step: int, codec: Compressor, key: Tensor) -> Pending:
+    """Start gossiping `v` with `codec`. The result is sum_j W(step)_ij (Q(v_j) - Q(v_i))."""
+    whole = Whole(codec, v, key)
+    wait = comm.start_gossip(whole.encode(v), step)
+
+    def finish() -> Tensor:
+        local, mixed = wait()(whole.decode)
+        return mixed - local
+
+    return finish

@@ -12,8 +12,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decentral.core.comm import Comm, Pending
-
 Mean = Callable[[Tensor], Tensor]  # averages decoded messages, [..., n, M], over the n workers
 
 
@@ -51,17 +49,6 @@ class Compressor:
     def size(self, like: Tensor) -> int:
         """Return the size in bytes of the message for a tensor of the shape and dtype of `like`."""
         return self.encode(like, torch.zeros((), dtype=torch.int64)).numel()
-
-    def start_change(self, comm: Comm, v: Tensor, step: int, key: Tensor) -> Pending:
-        """Start gossiping `v`. The result is sum_j W(step)_ij (Q(v_j) - Q(v_i))."""
-        whole = Whole(self, v, key)
-        wait = comm.start_gossip(whole.encode(v), step)
-
-        def finish() -> Tensor:
-            local, mixed = wait()(whole.decode)
-            return mixed - local
-
-        return finish
 
 
 class Codec(Protocol):

@@ -178,8 +178,8 @@ def test_the_measurement_needs_no_exchange(name, monkeypatch):
 def test_only_the_averages_that_records_show_are_measured(monkeypatch):
     experiment = prepare(config_of("local_sgd", record={"every": 10, "evaluate_every": 20}))
     simulator, segments, evaluated = Simulator(experiment), [], []
-    run, evaluate = simulator.run, simulator.evaluate_workers
-    monkeypatch.setattr(simulator, "run", lambda each, _: segments.append(each) or run(each))
+    run, evaluate = simulator.train, simulator.evaluate_workers
+    monkeypatch.setattr(simulator, "train", lambda each, _: segments.append(each) or run(each))
     monkeypatch.setattr(
         simulator, "evaluate_workers", lambda _: evaluated.append(segments[-1].stop) or evaluate()
     )

@@ -263,7 +263,7 @@ def test_state_that_depends_on_the_group_starts_again_with_a_new_group(method):
     change_workers(replica, replica.comm, None)
     segment = Segment(3, 4, Averaging.NEIGHBOURS, False, record=False)
     for one in (replica, fresh):
-        one.train(segment)
+        one.run_steps(segment)
     torch.testing.assert_close(replica.x, fresh.x, rtol=1e-14, atol=0)
 
 

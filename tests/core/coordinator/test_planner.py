@@ -10,6 +10,7 @@ import torch
 import decentral
 from decentral.core.coordinator.norm_test import NormTest
 from decentral.core.segment import Batches
+from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from tests.helpers.runs import Diary
@@ -139,7 +140,7 @@ def test_no_batch_is_drawn_twice(quick, monkeypatch):
     indices = sampler.indices
     engine = Simulator(experiment)
     monkeypatch.setattr(sampler, "indices", lambda self, k: drawn.append(k) or indices(self, k))
-    for _ in decentral.core.coordinator.coordinator.Coordinator(experiment, engine).records():
+    for _ in RunCoordinator(experiment, engine).records():
         pass
     assert drawn == list(range(len(drawn)))
     assert len(drawn) > 24 * 2

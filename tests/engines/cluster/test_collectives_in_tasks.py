@@ -115,14 +115,15 @@ def test_the_driver_tries_a_loss_that_requires_a_group_and_leaves_no_trace():
 
 @pytest.mark.slow
 def test_a_loss_that_works_without_a_group_gets_none_in_the_driver():
-    seen = set()
+    class Seen:
+        values = set()  # noqa: RUF012 copies of the loss share the attributes of a class
 
     def loss(output, target):
-        seen.add(dist.is_initialized())
+        Seen.values.add(dist.is_initialized())
         return contrastive(output, target)
 
     prepare(with_processes(False, with_loss(loss)))
-    assert seen == {False}
+    assert Seen.values == {False}
 
 
 def trials_in_own_group(rank):

@@ -7,14 +7,14 @@ model of the run is `RUN`, and a process that has not received it has `UNTRAINED
 from contextlib import contextmanager
 from unittest import mock
 
-import numpy as np
 import pytest
 
 from decentral.config.reading import load
+from decentral.core.coordinator.extensions import RunClock
 from decentral.core.coordinator.membership import Membership
 from decentral.engines.cluster.engine import RayEngine
 from decentral.engines.cluster.worker_start import join_rendezvous
-from decentral.engines.coordinator.simulated_time import clock_of
+from decentral.engines.coordinator.run_coordinator import plan_of
 from decentral.engines.experiment import build
 from decentral.errors import WorkerError
 from tests.helpers.scripted_cluster import Cluster, Worker, scripted
@@ -87,8 +87,7 @@ class Run:
         self.cluster = cluster
         self.engine = ScriptedEngine(cluster)
         experiment = build(config)
-        clock = clock_of(experiment, np.ones(config.workers))
-        self.membership = Membership(experiment, self.engine, clock)
+        self.membership = Membership(plan_of(experiment), self.engine, RunClock(config.workers))
 
     def resume(self, state):
         self.membership.restore(state, lambda sources: self.engine._call_members(Process.load))

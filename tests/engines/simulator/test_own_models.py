@@ -195,18 +195,19 @@ def test_rounding_is_no_reason_to_run_workers_one_by_one(dtype, caplog):
 
 def test_trials_before_the_run_leave_no_trace_in_the_loss():
     """These are the first batch, the check of stacking, and the timing of a step for the clock."""
-    calls = []
 
     class Noting(Anneals):
+        seen = []  # noqa: RUF012 copies of the loss share the attributes of a class
+
         def forward(self, output, target):
             value = super().forward(output, target)
-            calls.extend([self.calls] * self.training)
+            self.seen.extend([self.calls] * self.training)
             return value
 
     loss = Noting()
     task = decentral.Task(nn.Sequential(Warms(), nn.Linear(WIDTH, CLASSES)), loss, (X, Y))
     decentral.run(config_of(task, network={}))
-    assert (calls[-1], loss.calls) == (6, 0)  # the run leaves no trace either
+    assert (Noting.seen[-1], loss.calls) == (6, 0)  # the run leaves no trace either
 
 
 def gradients_of(noise, workers):

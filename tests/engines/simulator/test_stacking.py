@@ -694,14 +694,15 @@ def test_passes_take_turns_if_a_layer_writes_to_its_class(layer):
 CALLS = 0
 
 
-def annealed(model, batch):
-    global CALLS
-    CALLS += model.training
-    return min(1.0, CALLS / 100) * of_pair(model, batch)
+class Annealed(nn.Module):
+    def forward(self, x):
+        global CALLS
+        CALLS += self.training
+        return min(1.0, CALLS / 100) * x
 
 
-def test_a_pass_that_counts_in_a_global_variable_stops_a_run_of_several_workers():
-    task = decentral.Task(network(), annealed, (X, Y))
+def test_a_model_that_counts_in_a_global_variable_stops_a_run_of_several_workers():
+    task = decentral.Task(nn.Sequential(network(), Annealed()), of_pair, (X, Y))
     with pytest.raises(decentral.RunError, match=r"variable CALLS.*before_step"):
         run(task)
     assert run(task, workers=1).summary["status"] == "done"

@@ -58,7 +58,7 @@ def config_of(n=5, name="gossip_pga", config=(), **options):
         "optimizer": {"name": "sgd", "lr": LR},
         "algorithm": {"name": name, **options},
         "topology": "one_peer_exponential",
-        "network": {"compute_ms": 1},
+        "network": {"compute_ms": 1, "codec_ms": 0},
         "record": {"every": 1},
         **dict(config),
     }
@@ -266,7 +266,7 @@ def test_the_clock_hides_what_fits_into_a_step(options, message_steps, period_st
     size = ROWS * (WIDTH // 4 + 3)
     gbps = size * 8e-9 / (message_steps * 1e-3)
     network = {"compute_ms": 1, "latency_ms": 0, "overhead": 0, "bandwidth_gbps": gbps}
-    changes = {"network": network, "steps": 24, "record": {"every": 8}}
+    changes = {"network": network | {"codec_ms": 0}, "steps": 24, "record": {"every": 8}}
     metrics = decentral.run(config_of(period=8, config=changes, **options)).metrics
     assert metrics.sim_time_s.diff().iloc[-1] == pytest.approx(period_steps * 1e-3)
     gossips = 6 if "overlap" in options else 7
@@ -276,7 +276,7 @@ def test_the_clock_hides_what_fits_into_a_step(options, message_steps, period_st
 @pytest.mark.parametrize("accumulate", [1, 4])
 def test_gradients_may_travel_during_the_last_backward_pass(accumulate):
     config = config_of(5, "parallel_sgd", {"gradient": {"accumulate": accumulate}}, bits=2)
-    slow = {"compute_ms": 1, "bandwidth_gbps": 1e-4}
+    slow = {"compute_ms": 1, "bandwidth_gbps": 1e-4, "codec_ms": 0}
     waiting, hiding = (
         decentral.run(config, network=slow | {"overlap": overlap}).metrics.sim_time_s.iloc[-1]
         for overlap in (None, True)

@@ -152,7 +152,7 @@ def test_traffic_is_a_fourteenth_of_an_all_reduce_for_any_number_of_workers():
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "exchanges"), [(2, 1), (3, 2)])
 def test_a_run_counts_the_bytes_and_the_time_of_quantized_gradients(quick, workers, exchanges):
-    network = {"latency_ms": 1, "bandwidth_gbps": 0.001, "compute_ms": 2}
+    network = {"latency_ms": 1, "bandwidth_gbps": 0.001, "compute_ms": 2, "codec_ms": 0}
     changes = {"workers": workers, "topology": None, "network": network}
     last = decentral.run(quick | changes | {"algorithm": {"name": "parallel_sgd", "bits": 2}})
     last = last.metrics.iloc[-1]

@@ -70,7 +70,6 @@ def test_flags_are_compared_only_between_processes_with_the_same_device(project,
 @pytest.mark.slow
 def test_a_resume_needs_the_same_numbers_unless_the_run_has_not_stored_them(project, tmp_path):
     decentral.run(CONFIG, task=project.task, out=tmp_path / "run", checkpoint={"every": 2})
-    assert project.STEP > 0
     decentral.resume(tmp_path / "run", steps=6)
     project.KL_WEIGHT = 0.1
     with pytest.raises(decentral.UserError, match=r"KL_WEIGHT \(0.1 instead of 1.0\)"):

@@ -85,7 +85,7 @@ def test_a_resume_within_an_epoch_follows_the_longer_run(tmp_path, options):
     ],
 )
 def test_a_schedule_that_does_not_fit_the_run_causes_a_warning(schedule, warning, said):
-    made = build(load(CONFIG, {"lr_schedule": schedule}))
+    made = build(load(CONFIG, {"lr_schedule": {"interval": "step"} | schedule}))
     preview(made.config, made.make_scheduler, made.make_optimizer)
     _, *warnings = said
     assert [warning in line for line in warnings] == ([True] if warning else [])
