@@ -815,6 +815,7 @@ def aborted_during_a_wait(rank, folder):
     gc.collect()
     before = live_communicators()
     comm = with_nccl(rank, 3600.0)
+    comm.start_mix_(x := torch.ones(4, device="cuda"), 0)(x)  # connects the link
     with printing_to(log := folder / str(rank)):
         if rank == 0:  # worker 1 never sends
             exchange = comm.transport.start_exchange(torch.ones(4, device="cuda"), [], [1])

@@ -266,7 +266,7 @@ def without_graphs(experiment: Experiment) -> Experiment:
 
 def simulation(simulator: Simulator) -> Callable[[], None]:
     """A period of the simulator: steps of gossip, the last with a global average."""
-    return segments.in_a_row(simulator.run, PERIOD, Averaging.NEIGHBOURS, global_average=True)
+    return segments.in_a_row(simulator.train, PERIOD, Averaging.NEIGHBOURS, global_average=True)
 
 
 def parts(experiment: Experiment, replica: SynchronousReplica) -> dict[str, float]:
