@@ -3,7 +3,8 @@
     python examples/core_only.py
 
 Eight workers on a ring each minimise the distance to a target of their own. They gossip after
-every step, and all average after every fourth.
+every step, and all average after every fourth. A record has the consensus distance before the
+average of its step.
 """
 
 from collections.abc import Iterator, Sequence
@@ -53,7 +54,7 @@ class OneProcess(Engine):
         gradient = FunctionGradient(torch.zeros_like(TARGETS), losses_and_gradients)
         optimizer = LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, LR))
         comm = StackedComm(WORKERS, Mixing(ring(WORKERS)), TARGETS.dtype)
-        keys = Keys.from_seed(0, torch.arange(WORKERS))
+        keys = Keys.from_seed(0, torch.arange(WORKERS))  # for rules that draw random numbers
         self.replica = SynchronousReplica(method, optimizer, comm, keys)
 
     @property
@@ -73,7 +74,7 @@ def records() -> Iterator[Record]:
     plan = RunPlan(gossip_pga, WORKERS, STEPS, record_every=3)
     coordinator = Coordinator(plan, OneProcess(gossip_pga))
     while not coordinator.is_last_step:
-        yield from filter(None, coordinator.advance())
+        yield from filter(None, coordinator.advance())  # a segment without a record gives None
 
 
 if __name__ == "__main__":
