@@ -125,7 +125,7 @@ def test_no_install_command_asks_the_index_for_decentral_or_for_other_versions_t
 def test_a_message_installs_the_packages_of_an_extra_into_this_python():
     words = [sys.executable, "-m", "pip", "install"]
     assert shlex.split(install_command("datasets")) == [*words, "datasets>=5.3", "pillow>=13.1"]
-    assert shlex.split(install_command("ray")) == [*words, "ray[default]>=2.61"]
+    assert shlex.split(install_command("cluster")) == [*words, "ray[default]>=2.61"]
 
 
 def test_no_test_imports_from_the_file_of_another():

@@ -98,7 +98,7 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
 
 def test_every_logger_is_an_extra_of_the_package():
     text = (ROOT / "pyproject.toml").read_text()
-    for name in LOGGERS.keys() - {"ray"}:  # the package requires Ray
+    for name in LOGGERS.keys() - {"ray"}:  # which needs the extra `cluster`
         assert f"\n{name} = [" in text, name
 
 

@@ -102,6 +102,7 @@ class ClusterWorker:
         self.built_replica: SynchronousReplica | PeerReplica | None = None
         self.elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
+        self.began = 0.0  # the `perf_counter` time of the driver's last request for steps
         self.has_begun = False
         self._has_rewound = False
         self._has_stream = isinstance(experiment.task.train, Stream)

@@ -73,8 +73,9 @@ def build(config: Config, directory: Path | None) -> dict[str, Logger]:
             options = bind(kind, chosen.options, key, given=given, name=name, beside=("name",))
             loggers[name] = kind(config, directory, **options)
         except ModuleNotFoundError as error:
+            extra = "cluster" if name == "ray" else name
             raise UserError(
-                f"{name} needs the package {error.name}; {install_command(name)}",
+                f"{name} needs the package {error.name}; {install_command(extra)}",
                 key,
             ) from None
     return loggers
