@@ -55,7 +55,7 @@ class SendingPlan:
         self._buckets = buckets
         has_weights = config.weighting == "samples" and algorithm.takes_weights
         extras = algorithm.overlap, algorithm.wire, algorithm.clip_changes
-        self.sends_models = not (has_weights or config.participation < 1 or any(extras))
+        self.sends_models = not (has_weights or config.has_rounds or any(extras))
         self._steps = {is_distant: self._early_steps(is_distant) for is_distant in (False, True)}
 
     @property
@@ -116,7 +116,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "a custom optimizer takes its step in one call": sends_models and has_own_optimizer,
         f"{whole} needs whole parameters": whole,
         "weighting=samples scales whole models": config.weighting == "samples",
-        "workers may skip steps": config.participation < 1 or config.pace == "by_speed",
+        "workers may skip steps": config.has_rounds or config.pace == "by_speed",
         "FSDP reduces the gradient (see ray.fsdp)": ray.uses_fsdp,
         "ray.compile computes all gradients in one operation": ray.compile,
     }

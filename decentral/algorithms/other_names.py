@@ -21,13 +21,17 @@ class OtherName(NamedTuple):
 
 
 _LOCAL = "algorithm.name=local_sgd", "algorithm.period=8"
-_FEDAVG = *_LOCAL, "weighting=samples", "participation=0.1"
+_FEDAVG = (
+    "algorithm.name=local_sgd",
+    "algorithm.local_epochs=5",
+    "weighting=samples",
+    "participation=0.1",
+)
 OTHER_NAMES = (
     OtherName(
         ("fedavg",),
         _FEDAVG,
-        "The period counts steps, or is `epoch`. Workers keep their optimizer's state between"
-        " rounds, unlike in many implementations.",
+        "The paper uses plain SGD. With another optimizer, workers keep its state between rounds.",
     ),
     OtherName(("fedavgm",), (*_FEDAVG, "algorithm.outer={name: sgd, lr: 1.0, momentum: 0.9}")),
     OtherName(

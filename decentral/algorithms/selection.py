@@ -19,7 +19,6 @@ from decentral.config.schema import Config, TopologyConfig
 from decentral.config.user_code import call_named, import_function
 from decentral.core.rule import Requirement, StepRule
 from decentral.core.schedules import Never
-from decentral.core.weighting import Participation
 from decentral.errors import UserError
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits
@@ -46,6 +45,8 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     """
     chosen = config.algorithm
     options = chosen.options | outer_defaults(config, config.workers)
+    if isinstance(config, Config) and config.local_epochs is not None:
+        del options["local_epochs"]  # the period has their steps
     accepted = signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     if "schedule" in parts and chosen.name in SCHEDULED_BY_PERIOD:
@@ -76,14 +77,6 @@ def outer_defaults(config: Config | Choices, workers: int) -> dict[str, Any]:
         if config.over is not None:  # like real sites, which do not know their number
             workers = 1
     return method_defaults(config.algorithm.name, config.algorithm.options, steps, workers)
-
-
-def participation_of(config: Config, algorithm: Algorithm) -> Participation | None:
-    """Return the sampler of the workers that train in each round, or None if all always train."""
-    if config.participation == 1:
-        return None
-    assert algorithm.schedule.period is not None, "checked by weighting_errors"
-    return Participation(config.participation, algorithm.schedule.period, config.seed)
 
 
 def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology | None:

@@ -219,7 +219,8 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
     """Yield errors related to `weighting=samples` and partial participation."""
     name = algorithm.name
     by_samples = config.weighting == "samples"
-    is_partial = config.participation < 1
+    is_partial = config.has_rounds
+    idling = "participation" if config.local_epochs is None else "algorithm.local_epochs"
     scales_losses = by_samples and not algorithm.takes_weights
     if scales_losses and algorithm.evaluations:
         yield (
@@ -228,12 +229,12 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
         )
     if is_partial and not algorithm.may_idle:
         yield (
-            f"participation: {name} needs all workers, or has no fixed-length rounds; set"
-            " participation=1, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
+            f"{idling}: {name} needs all workers, or has no fixed-length rounds; remove"
+            " this key, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
         )
     for key in _sending_keys(algorithm) if is_partial else ():
-        yield f"{key}: requires all workers in each round; remove it, or set participation=1"
-    key = "participation" if is_partial else "weighting"
+        yield f"{key}: requires all workers in each round; remove it, or {idling}"
+    key = idling if is_partial else "weighting"
     for is_chosen, what in (
         (config.over is not None, "over"),
         (config.norm_test is not None, "norm_test"),
@@ -351,6 +352,7 @@ def _precision_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
         (algorithm.schedule.needs_plain_average, "consensus control"),
         (config.norm_test is not None, "norm_test"),
         (config.participation < 1, "participation"),
+        (config.local_epochs is not None, "local_epochs"),
         (config.pace == "by_speed", "pace"),
     ):
         if is_chosen and config.gradient.autocast == "float16":
@@ -803,7 +805,7 @@ def check_optimizers(
     """Raise UserError if workers take unequal numbers of steps, and an optimizer cannot do that."""
     shared = [] if needs_shapes(config.optimizer) else optimizers  # by all simulated workers
     for make in shared:
-        if config.participation < 1:
+        if config.has_rounds:
             _check_may_skip(make, "workers that may be idle", from_first_step=True)
         elif config.gradient.autocast == "float16":
             _check_may_skip(make, "workers that may overflow in float16", from_first_step=True)

@@ -19,7 +19,7 @@ def lacks_epoch(config: Config) -> bool:
 
 def period_of(config: Config) -> Any:
     """Return `algorithm.period`, which is EPOCH until the length of an epoch is known."""
-    return config.algorithm.options.get("period")
+    return config.algorithm.options.get("period", None if config.local_epochs is None else EPOCH)
 
 
 def schedules_epochs(config: Config) -> bool:
@@ -36,8 +36,12 @@ def schedule_length(config: Config) -> int:
 
 def steps_for_samples(config: Config, samples: int, workers: int | None = None) -> int | None:
     """Return the steps in which `workers` (default: all) take `samples`, or None if that varies."""
-    if not samples or config.norm_test or config.participation < 1 or config.pace != "equal":
+    if not samples or config.norm_test or config.has_rounds or config.pace != "equal":
         return None
+    return _steps_of_all(config, samples, workers)
+
+
+def _steps_of_all(config: Config, samples: int, workers: int | None) -> int:
     if config.task.sampling == "full":
         return 1
     batch = config.task.batch_size * config.gradient.accumulate
@@ -46,12 +50,13 @@ def steps_for_samples(config: Config, samples: int, workers: int | None = None) 
 
 def with_samples(config: Config, samples: int, workers: int | None = None) -> Config:
     """Return `config` in steps, for that many training `samples` and `workers`. A stream has 0."""
-    if (steps := steps_for_samples(config, samples, workers)) is None:
+    if not samples or config.norm_test or config.pace != "equal":
         raise UserError(
-            "the length of an epoch is unknown with a stream, norm_test, participation or pace; set"
+            "the length of an epoch is unknown with a stream, norm_test or pace; set"
             " it, or count steps instead of epochs",
             "steps_per_epoch",
         )
+    steps = _steps_of_all(config, samples, None if config.local_epochs else workers)
     return in_steps(config.model_copy(update={"steps_per_epoch": steps}))
 
 
@@ -75,6 +80,17 @@ def in_steps(config: Config, source: Config | None = None) -> Config:
         is_kept = isinstance(earlier, OneEpoch) and earlier == every == length
         if length is not None and (every == EPOCH or is_kept):
             changes[name] = section.model_copy(update={key: OneEpoch(length)})
-    if length is not None and period_of(config) == EPOCH:
-        changes["algorithm"] = config.algorithm.model_copy(update={"period": length})
+    period = None if length is None else length * _local_epochs(config)
+    if period is not None and period_of(config) == EPOCH:
+        changes["algorithm"] = config.algorithm.model_copy(update={"period": period})
+    elif config.local_epochs is not None and period_of(config) not in (EPOCH, period):
+        raise UserError("replaces algorithm.period; remove one", "algorithm.local_epochs")
     return config.model_copy(update=changes) if changes else config
+
+
+def _local_epochs(config: Config) -> int:
+    """Return the number of epochs in a period that is given in epochs."""
+    epochs = 1 if config.local_epochs is None else config.local_epochs
+    if type(epochs) is not int or epochs < 1:
+        raise UserError(f"must be a positive integer; got {epochs!r}", "algorithm.local_epochs")
+    return epochs

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from decentral.compat.attributes import hashed_attributes
+from decentral.compat.attributes import hashed_attributes, hashed_object
 from decentral.compat.module_paths import with_earlier_paths
 from decentral.config.objects import ObjectName, name_of
 
@@ -60,7 +60,7 @@ class _Hasher:
         for _ in range(MAX_VALUES):
             if not pending:
                 break
-            value = pending.pop()
+            value = hashed_object(pending.pop())
             if type(value) in SCALARS:
                 self._content.update(f"{value!a},".encode())
                 continue

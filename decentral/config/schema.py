@@ -648,6 +648,16 @@ class Config(Keys):
             _check_workers(self)
 
     @property
+    def local_epochs(self) -> int | None:
+        """`algorithm.local_epochs` of a built-in method. A user's own method gets the option."""
+        return None if self.algorithm.is_own else self.algorithm.options.get("local_epochs")
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether workers may be idle for a round or a part of it."""
+        return self.participation < 1 or self.local_epochs is not None
+
+    @property
     def simulates_on_gpu(self) -> bool:
         """Whether the run uses the simulator, on a GPU."""
         return self.engine == "sim" and self.sim.device != "cpu"

@@ -1,6 +1,6 @@
 """`Gradient`, through which the core reaches the model, the loss and the data."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import torch
@@ -40,6 +40,17 @@ class Gradient(Protocol):
 
     def losses(self, step: int) -> Tensor:
         """Return the losses on the batch of `step`, [...], without computing a gradient."""
+        ...
+
+
+class GradientOfSome(Gradient, Protocol):
+    """The gradient of stacked workers that are at different steps."""
+
+    def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
+        """Compute the gradients of the workers `rows` only, and return their losses.
+
+        Worker `rows[i]` uses its batch of step `steps[i]`. The gradients are stored in `value`.
+        """
         ...
 
 

@@ -109,9 +109,14 @@ class Measurements:
 
         `activity` weights the distances, and is 0 for idle workers.
         """
-        self.deviation = squared_distance(x, mean)
-        if activity is not None:
-            self.deviation *= activity
+        if activity is None:
+            self.deviation = squared_distance(x, mean)
+        elif x.dim() == 1:
+            self.deviation = squared_distance(x, mean) * activity
+        else:
+            rows = activity.nonzero().flatten()
+            self.deviation = activity.clone()
+            self.deviation[rows] *= squared_distance(x[rows], mean.expand_as(x)[rows])
 
     def add_drift(self, x: Tensor, anchor: Tensor | None) -> None:
         """Record each worker's squared distance from the last global average, if it is wanted."""

@@ -26,5 +26,9 @@ def trains(pace: Sequence[float], step: int) -> np.ndarray:
 
     `pace` is the fraction of steps in which each worker trains. Step 0 skips only a pace of 0.
     """
-    share = np.array(pace)
-    return np.ceil((step + 1) * share - ROUNDING) > np.ceil(step * share - ROUNDING)
+    return steps_taken(pace, step + 1) > steps_taken(pace, step)
+
+
+def steps_taken(pace: Sequence[float] | float, step: int) -> np.ndarray:
+    """Return how many of the first `step` steps each worker takes at its `pace`."""
+    return np.ceil(step * np.array(pace) - ROUNDING)

@@ -1,11 +1,13 @@
 """Runs the forward and backward passes of a replica, and accounts for their losses and work."""
 
+from typing import cast
+
 import numpy as np
 import torch
 from torch import Tensor
 
 from decentral.core.comm import Comm
-from decentral.core.gradient import Gradient
+from decentral.core.gradient import Gradient, GradientOfSome
 from decentral.core.measurements import Measurements, squared_norm
 from decentral.core.pace import MIN_PACE, trains
 from decentral.core.segment import Segment
@@ -45,10 +47,18 @@ class Passes:
             weights = torch.from_numpy(trains(segment.pace, step) / pace)
             self.weights = weights.to(x).reshape(x.shape[:-1])
 
-    def compute_gradient(self, step: int, comm: Comm) -> None:
-        """Compute the gradient on the batch of `step`, and record its loss and its compute cost."""
+    def compute_gradient(self, step: int, comm: Comm, rows: list[int] | None = None) -> None:
+        """Compute the gradient on the batch of `step`, and record its loss and its compute cost.
+
+        `rows` selects some of the stacked workers. The others keep their last gradient.
+        """
         self.gradient.reduction.square = None
-        losses = self.gradient(step)
+        if rows is None:
+            losses = self.gradient(step)
+        else:
+            some = cast(GradientOfSome, self.gradient).for_workers(rows, [step] * len(rows))
+            losses = some.new_zeros(len(self.gradient.value))
+            losses[rows] = some
         self.count(losses if self.weights is None else losses * self.weights, step, comm)
         if self.measured.wants_gradient_norm:
             self.measured.gradient_square = squared_norm(self.gradient.value[..., self.counted])

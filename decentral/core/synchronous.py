@@ -384,7 +384,7 @@ class SynchronousReplica(Replica):
         self.averaging = self.method.averaging_at(step, segment)
         if self.is_warmup(step):  # the models are equal already
             self.averaging = Averaging.NOBODY
-        self.passes.prepare(segment, step, self.activity())
+        self.passes.prepare(segment, step, self.weighting and self.weighting.loss_weights(step))
 
     def _complete_step(self, segment: Segment) -> None:
         """Finish a step that a worker failure interrupted: take its measurements and its average.

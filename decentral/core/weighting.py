@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.core.comm import Comm, PendingMean, accumulation_dtype
+from decentral.core.comm import Comm, PendingMean, accumulation_dtype, all_finite
 from decentral.utils.counter_random import hash64
 
 _STREAM = int.from_bytes(b"drawn", "little")
@@ -21,19 +21,32 @@ _STREAM = int.from_bytes(b"drawn", "little")
 
 @dataclass(frozen=True)
 class Participation:
-    """Draws a fraction `share` of the workers for each round of `period` steps. The rest idle."""
+    """Draws a fraction `share` of the workers for each round of `period` steps. The rest idle.
+
+    If `steps` is given, worker i trains only in the first `steps[i]` steps of a round.
+    """
 
     share: float
     period: int
     seed: int
+    steps: tuple[int, ...] | None = None
 
     def count(self, workers: int) -> int:
         """Return how many of the `workers` train in each round, which is at least 1."""
         return max(1, round(self.share * workers))
 
     def drawn(self, step: int, members: Sequence[int]) -> np.ndarray:
-        """Return which of `members` train in `step`, bool [n]."""
+        """Return which of `members` take part in the round of `step`, bool [n]."""
         return _drawn(self.seed, step // self.period, tuple(members), self.count(len(members)))
+
+    def trains(self, step: int, members: Sequence[int]) -> np.ndarray:
+        """Return which of `members` train in `step`, bool [n]."""
+        drawn = self.drawn(step, members)
+        return (
+            drawn
+            if self.steps is None
+            else drawn & (step % self.period < np.take(self.steps, members))
+        )
 
 
 @lru_cache(maxsize=4)
@@ -80,6 +93,13 @@ class Weighting:
             return None
         drawn = self._participation.drawn(step, self._members)
         return self._select_local(drawn / drawn.mean())
+
+    def loss_weights(self, step: int) -> Tensor | None:
+        """Return the `activity`, or 1 for workers that train in `step` if their steps differ."""
+        participation = self._participation
+        if participation is None or participation.steps is None:
+            return self.activity(step)
+        return self._select_local(participation.trains(step, self._members).astype(float))
 
     @property
     def sample_weights(self) -> Tensor:
@@ -165,7 +185,9 @@ def start_weighted_mean(
     """
     flat = v.reshape(*weights.shape, -1)
     weight = weights.to(accumulation_dtype(v.dtype)).unsqueeze(-1)
-    message = torch.cat([flat, torch.ones_like(weight)], dim=-1).mul_(weight)
+    message = None if of_group else _sum_of_active(flat, weight)
+    if message is None:
+        message = torch.cat([flat, torch.ones_like(weight)], dim=-1).mul_(weight)
     pending = comm.start_mean(message, step, counted, of_group, among)
 
     def finish(into: Tensor | None = None) -> Tensor:
@@ -177,3 +199,15 @@ def start_weighted_mean(
         return mean if into is None else into.copy_(mean)
 
     return finish
+
+
+def _sum_of_active(flat: Tensor, weight: Tensor) -> Tensor | None:
+    """Return the sum of the stacked workers' messages, [1, D + 1], without reading idle rows.
+
+    Return None if no worker is idle, or if the exchange has to exclude one that is not finite.
+    """
+    if flat.dim() == 1 or weight.all():
+        return None
+    rows = weight.flatten().nonzero().flatten()
+    total = flat[rows].to(weight.dtype).mul_(weight[rows]).sum(0)
+    return torch.cat([total, weight.sum(0)]).unsqueeze(0) if all_finite(total) else None

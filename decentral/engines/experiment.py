@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.algorithms.selection import participation_of, topology_of_members
+from decentral.algorithms.selection import topology_of_members
 from decentral.algorithms.validation import check_learning_rates, hook_errors, refuse, task_errors
 from decentral.config.scaling import rescale_of
 from decentral.config.schema import Config
@@ -28,6 +28,7 @@ from decentral.engines.data.evaluation_data import EvaluationData
 from decentral.engines.data.training_data import TrainingData
 from decentral.engines.resolving import Resolved, has_own_schedule, resolve
 from decentral.engines.trial import EvaluationPlan, Trial
+from decentral.errors import UserError
 from decentral.inspection.data_edits import DataEdits
 from decentral.inspection.snapshot import DataSnapshot
 from decentral.records.run_directory import EMA
@@ -312,7 +313,21 @@ class Experiment(Resolved):
     @cached_property
     def participation(self) -> Participation | None:
         """Draws the workers that train in each round. None if all workers always train."""
-        return participation_of(self.config, self.algorithm)
+        config, period, steps = (
+            self.config,
+            self.algorithm.schedule.period,
+            self.data.steps_in_round,
+        )
+        if not config.has_rounds:
+            return None
+        assert period is not None, "checked by weighting_errors"
+        if steps is not None and max(steps) > period:
+            raise UserError(
+                f"the largest worker needs {max(steps)} steps for its local epochs, but a round has"
+                f" {period}; remove this key, or resume with the same workers",
+                "steps_per_epoch",
+            )
+        return Participation(config.participation, period, config.seed, steps)
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
         """Return the weights that `workers` have in global averages, or None for equal weights.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.independence import require_independent_workers
@@ -34,10 +35,12 @@ from decentral.core.comm import accumulation_dtype
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.training_data import Split
+from decentral.errors import UserError
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
-from decentral.tasks import Task, narrowed
+from decentral.tasks import Stream, Task, narrowed
 from decentral.tasks.build import build_task, split_data
+from decentral.tasks.sampling.own_batches import Passes, passes_of
 from decentral.tasks.task import loaders_of, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
@@ -197,7 +200,40 @@ def split_task(config: Config) -> tuple[Config, Task, Split]:
     if (order := order_of(task)) is not None:
         processes = processes_of(config) if loaders_of(task)["train"].batch_size is None else 1
         samples = int(order.mean_batches(config.epochs or 1) * config.task.batch_size) // processes
-    return config, task, Split(shards, validation, samples)
+    passes = _own_passes(config, task, shards)
+    if passes:
+        shards, counts = [each.shard for each in passes], [each.count for each in passes]
+        batches = max(counts) * len(counts) if config.local_epochs else sum(counts)
+        samples = batches * config.task.batch_size
+    return (
+        config,
+        task,
+        Split(shards, validation, samples, passes if config.task.sampling == "shuffle" else ()),
+    )
+
+
+def _own_passes(config: Config, task: Task, shards: Sequence[Tensor]) -> list[Passes]:
+    """Return the passes of each worker, if its loader or local epochs require them."""
+    loader = loaders_of(task).get("train")
+    if config.local_epochs and (
+        isinstance(task.train, Stream) or order_of(task) or config.task.sampling == "replacement"
+    ):
+        raise UserError(
+            "needs passes over each worker's own samples, which a stream, a sampler for all"
+            " workers and sampling=replacement do not have; set algorithm.period instead",
+            "algorithm.local_epochs",
+        )
+    if not (config.local_epochs or (loader and loader.has_own_orders)):
+        return []
+    passes = passes_of(shards, loader, config.task.batch_size, config.seed)
+    for worker, each in enumerate(passes):
+        if not each.count:
+            raise UserError(
+                f"every worker needs a batch, but worker {worker} has {len(each.shard)} samples;"
+                " give it more, or remove drop_last",
+                "task.name",
+            )
+    return passes
 
 
 def _with_dtype_of(task: Task, config: Config) -> Config:

@@ -16,8 +16,8 @@ from decentral.inspection.snapshot import BoundSnapshot, Snapshot
 class DataEdits:
     """Watches the attributes of `data` and its transforms, and the variables that their code names.
 
-    Comparing lists and arrays in every step would be too slow. So the data count as changed from
-    the start if one of the `hooks` can reach such a part of them.
+    Comparing lists and arrays would take time in proportion to the samples. So the data count as
+    changed from the start if a hook or a callback can reach such a part of them.
 
     Attributes:
         found: Whether the data have been changed, or need no watching because there are no readers.
@@ -26,19 +26,18 @@ class DataEdits:
     def __init__(self, data: object, has_readers: bool, hooks: Collection[object]):
         self._data = data
         self.found = not has_readers
-        if hooks and has_readers:
-            reached = _Attributes(hooks=[*hooks, *OuterState(hooks).variables.values()]).sequences()
-            self.found = any(reached & each.sequences() for each in self._first_snapshots)
+        self.expect(hooks)
+
+    def expect(self, functions: Collection[object]) -> None:
+        """Note the hooks or callbacks that will run in `watching`."""
+        if functions and not self.found:
+            reached = _Attributes(code=[*functions, *OuterState(functions).variables.values()])
+            self.found = any(
+                reached.sequences() & each.sequences() for each in self._first_snapshots
+            )
 
     @contextmanager
-    def in_callbacks(self) -> Iterator[None]:
-        """Note changes within the context."""
-        snapshots = [] if self.found else _snapshots(self._data)
-        yield
-        self.found |= any(each.changes() for each in snapshots)
-
-    @contextmanager
-    def in_hook(self) -> Iterator[None]:
+    def watching(self) -> Iterator[None]:
         """Note changes of attributes, entries and tensors, quickly enough for every step."""
         snapshots = [] if self.found else self._first_snapshots
         before = [each.marks() for each in snapshots]

@@ -23,6 +23,8 @@ from decentral.tasks.batches.collation import Collate, Collated
 from decentral.tasks.sampling.prepared import WorkerInit, prepared, unwrapped
 from decentral.tasks.sampling.sampler_order import Epoch, SamplerOrder
 
+PLAIN_DATA = TensorDataset, list, tuple  # reading these runs none of the user's code
+
 
 @dataclass(frozen=True)
 class Loader:
@@ -40,6 +42,8 @@ class Loader:
         lent_collate: The function that this held-out loader has put into `Task.test_collate`.
         warning: A warning about the sampler of held-out data, if any.
         order: The batches of `sampler` in one run. See `for_run`.
+        parts: The entries of a list with the data of each worker, which `data` joins.
+        source: The user's data set, if `data` is the subset that a sampler selects.
     """
 
     data: Any
@@ -53,6 +57,8 @@ class Loader:
     lent_collate: Collate | None = None
     warning: str | None = None
     order: SamplerOrder | None = None
+    parts: tuple[Loader, ...] = ()
+    source: Any = None
 
     @classmethod
     def of(cls, loader: DataLoader[Any], caller: str) -> Loader:
@@ -79,6 +85,28 @@ class Loader:
         init = loader.worker_init_fn if workers and runs_own_code else None
         return cls(dataset, collate, size, sampler, drop_last, workers, has_ready_batches, init)
 
+    def prepare(self, data: Any) -> Any:
+        """Return `data`, which has the loader's samples, as the loader's processes would see it."""
+        in_processes = [
+            (part.data if part.source is None else part.source, part.worker_init)
+            for part in self.parts or [replace(self, data=data)]
+            if part.num_workers and (part.worker_init or type(part.data) not in PLAIN_DATA)
+        ]
+        return prepared(data, self.worker_init, in_processes)
+
+    @property
+    def has_own_orders(self) -> bool:
+        """Whether the `parts` do more than shuffle their samples into batches of one size."""
+        return self.has_several_sizes or any(
+            p.sampler is not None or p.drop_last for p in self.parts
+        )
+
+    @property
+    def has_several_sizes(self) -> bool:
+        """Whether the `parts` differ in their batch sizes, or have batch samplers."""
+        sizes = {p.batch_size for p in self.parts if p.batch_size or p.sampler is not None}
+        return len(sizes) > 1 or None in sizes
+
     def for_run(self, seed: int, batch_size: int | None = None) -> Loader:
         """Return the loader with its `order`. `batch_size` replaces its own, if it has one."""
         if self.sampler is None:
@@ -96,7 +124,7 @@ class Loader:
             beside is not None and beside.batch_size not in (None, self.batch_size)
         )
         is_whole = self.sampler is None or plain_pass(self.sampler) == (len(self.data), False)
-        data = prepared(self.data, self.worker_init)
+        data = self.prepare(self.data)
         if is_whole and not has_own_batches:
             return replace(self, data=data, sampler=None)
         sampler = range(len(self.data)) if is_whole or self.sampler is None else self.sampler
@@ -123,7 +151,10 @@ class Collates(NamedTuple):
 
 
 def take_apart(
-    given: Mapping[str, Any], arguments: Collates, earlier: Mapping[str, Loader]
+    given: Mapping[str, Any],
+    arguments: Collates,
+    earlier: Mapping[str, Loader],
+    parts: Mapping[str, tuple[Loader, ...]],
 ) -> tuple[dict[str, Loader], Collates]:
     """Return a `Loader` for each DataLoader among a Task's data, and the Task's collators.
 
@@ -135,20 +166,25 @@ def take_apart(
         arguments: The collators that the Task has now.
         earlier: The loaders from an earlier call. Since then, other data may have been assigned to
             the Task, or passed to `dataclasses.replace`.
+        parts: The `Loader.parts` of the loaders that join a list.
     """
     main = "test" if "test" in given else "validation"
-    new = {name: data for name, data in given.items() if isinstance(data, DataLoader)}
+    new = {
+        name: replace(Loader.of(data, f"`{name}` of a Task"), parts=parts.get(name, ()))
+        for name, data in given.items()
+        if isinstance(data, DataLoader)
+    }
     loaders = {name: each for name, each in earlier.items() if each.data is given.get(name)}
     collate, test_collate = arguments
     if "train" in new:
-        loaders["train"] = Loader.of(new.pop("train"), "`train` of a Task")
+        loaders["train"] = new.pop("train")
         collate = _unless_taken(collate, earlier.get("train"))
         collate = _only_collate(collate, "collate", loaders["train"], "train")
     if main in new:
         test_collate = _unless_taken(test_collate, earlier.get(main))
     lent = None
-    for name, data in new.items():
-        loader = Loader.of(data, f"`{name}` of a Task").for_evaluation(name, loaders.get("test"))
+    for name, each in new.items():
+        loader = each.for_evaluation(name, loaders.get("test"))
         if name != main:
             loaders[name] = replace(loader, collate=loader.collate or test_collate)
             continue

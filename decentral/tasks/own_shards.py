@@ -1,54 +1,94 @@
 """Joins a list with one data set or DataLoader for each worker into one set and its shards."""
 
+from collections.abc import Mapping
+from dataclasses import replace
+from statistics import mean
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, SubsetRandomSampler
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    Subset,
+    SubsetRandomSampler,
+)
 
 from decentral.errors import UserError
-from decentral.tasks.loaders import Loader, plain_pass
+from decentral.tasks.loaders import Loader
+from decentral.tasks.sampling.sampler_order import Epoch, SamplerOrder
 
 
-def is_per_worker(train: Any) -> bool:
-    """Return whether `train` is a list of data sets or DataLoaders, and not of samples."""
-    first = train[0] if isinstance(train, list | tuple) and train else None
+def per_worker(data: Any) -> list[Any]:
+    """Return the entries of a list or a dict of data sets or DataLoaders. Otherwise return none."""
+    if isinstance(data, Mapping):
+        is_numbered = {*data} == {*range(len(data))}
+        entries = [data[key] for key in (sorted(data) if is_numbered else data)]
+        return entries if all(isinstance(e, Dataset | DataLoader) for e in entries) else []
+    first = data[0] if isinstance(data, list | tuple) and data else None
     # A data set of Hugging Face is no torch Dataset, but implements its protocol for batches.
-    return isinstance(first, Dataset | DataLoader) or hasattr(type(first), "__getitems__")
+    is_data = isinstance(first, Dataset | DataLoader) or hasattr(type(first), "__getitems__")
+    return [*data] if is_data else []
 
 
-def joined(entries: list[Any]) -> tuple[Any, list[Tensor]]:
-    """Return the `entries` as one data set or DataLoader, and each entry's indices into it.
+def joined(entries: list[Any], name: str) -> tuple[Any, list[Tensor], tuple[Loader, ...]]:
+    """Join the `entries` of the Task's argument `name`.
+
+    Returns:
+        One data set or DataLoader, each entry's indices into it, and each entry as a `Loader`.
 
     Raises:
-        UserError: If the loaders make their batches in different ways, or need their own order.
+        UserError: If the loaders have different collators.
     """
-    parts = [_samples_of(each) if isinstance(each, DataLoader) else each for each in entries]
-    data: Any = ConcatDataset(parts)
-    shards = [*torch.arange(len(data)).split([len(part) for part in parts])]
+    parts = tuple(_part(entry, name) for entry in entries)
+    data: Any = ConcatDataset([part.data for part in parts])
+    shards = [*torch.arange(len(data)).split([len(part.data) for part in parts])]
     loaders = [each for each in entries if isinstance(each, DataLoader)]
     if not loaders:
-        return data, shards
-    settings = {}
-    for name in "batch_size", "collate_fn", "worker_init_fn":
-        settings[name], *others = (getattr(loader, name) for loader in loaders)
-        if different := [other for other in others if other != settings[name]]:
-            raise UserError(
-                f"the loaders in `train` must have one {name}; got {settings[name]!r:.60} and"
-                f" {different[0]!r:.60}. Pass the same value to all"
-            )
-    readers = max(loader.num_workers for loader in loaders)
-    return DataLoader(data, shuffle=True, num_workers=readers, **settings), shards
-
-
-def _samples_of(loader: DataLoader[Any]) -> Any:
-    """Return the data set with the samples that `loader` reads in an epoch."""
-    sampler = Loader.of(loader, "`train` of a Task").sampler
-    if type(sampler) is SubsetRandomSampler:
-        return Subset(loader.dataset, [*map(int, sampler.indices)])
-    if sampler is not None and plain_pass(sampler) is None:
+        return data, shards, ()
+    collate = loaders[0].collate_fn
+    if different := [each.collate_fn for each in loaders if each.collate_fn != collate]:
         raise UserError(
-            "each worker shuffles its own samples, so a loader in `train` cannot have a"
-            f" {type(sampler).__name__}; pass a Subset with shuffle=True"
+            f"the loaders in `{name}` must have one collate_fn; got {collate!r:.60} and"
+            f" {different[0]!r:.60}. Pass the same function to all"
         )
-    return loader.dataset
+    size = None if loaders[0].batch_sampler is None else round(mean(map(_batch_size, loaders)))
+    loader = DataLoader(
+        data,
+        size,
+        shuffle=name == "train",
+        num_workers=max(each.num_workers for each in loaders),
+        collate_fn=collate,
+        worker_init_fn=loaders[0].worker_init_fn,
+    )
+    return loader, shards, parts
+
+
+def _part(entry: Any, name: str) -> Loader:
+    """Take an entry apart. The result has no sampler if any order of its `data` will do."""
+    if not isinstance(entry, DataLoader):
+        return Loader(entry, None, None, None, drop_last=False, num_workers=0)
+    loader = Loader.of(entry, f"`{name}` of a Task")
+    if isinstance(entry.sampler, DistributedSampler):  # it selects this worker's samples
+        loader = replace(loader, sampler=entry.sampler)
+    if type(loader.sampler) is SubsetRandomSampler:
+        indices = [*map(int, loader.sampler.indices)]
+    elif name != "train" and loader.sampler is not None:
+        indices = _first_pass(loader).samples.tolist()
+    else:
+        return loader
+    return replace(loader, data=Subset(loader.data, indices), sampler=None, source=loader.data)
+
+
+def _first_pass(loader: Loader) -> Epoch:
+    return SamplerOrder(loader.sampler, loader.data, 0, loader.batch_size, None, left_out=()).first
+
+
+def _batch_size(loader: DataLoader[Any]) -> float:
+    """Return the size of the loader's batches, or their mean size with a batch sampler."""
+    if loader.batch_size is not None:
+        return loader.batch_size
+    first = _first_pass(Loader.of(loader, "a Task"))
+    return len(first.samples) / first.batches

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -41,7 +41,7 @@ from decentral.tasks.data import (
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Collates, Loader, plain_collate, take_apart
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
-from decentral.tasks.own_shards import is_per_worker, joined
+from decentral.tasks.own_shards import joined, per_worker
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
@@ -159,11 +159,12 @@ class Task:
         train: the training data: a DataLoader, with its sampler, `collate_fn` and `batch_size`; a
             map-style Dataset of tuples or dicts, such as a `datasets.Dataset`; a tuple of tensors
             or arrays whose first axis indexes the samples; a `Stream` for data that do not fit
-            into memory; or a list with one Dataset or DataLoader for each worker to shuffle.
+            into memory; or a list or a dict with one Dataset or DataLoader for each worker.
             The target is the last element of a tuple, or the entry `labels`, `label`,
             `targets`, `target` or `y` of a dict. A dict's other numeric entries are keyword
             arguments of the model. Floats are cast to the run's dtype.
-        test: the test data, in the same form as `train`, except for a `Stream` or such a list.
+        test: the test data, in the same form as `train`, except for a `Stream`. A list
+            gives each worker its own test set, as `test_shards` does.
         shards: the samples of each worker, as indices into `train`, shape [m_i]. These may be
             tensors, arrays or lists, in a list or in a dict by worker. If None, the config's
             partition splits the data.
@@ -253,8 +254,7 @@ class Task:
         if isinstance(self.warnings, str):
             self.warnings = [self.warnings]
         self._prepare_functions()
-        self._join_worker_data()
-        loaders = self._unpack_loaders()
+        loaders = self._unpack_loaders(self._join_worker_data())
         self._prepare_data_sets(loaders.get("train"))
         sample = self._add_collators(loaders)
         loaders = {name: replace(each, data=getattr(self, name)) for name, each in loaders.items()}
@@ -286,23 +286,24 @@ class Task:
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
 
-    def _join_worker_data(self) -> None:
-        """Convert a list with the data of each worker to one training set and its `shards`."""
-        if is_per_worker(self.train):
-            if self.shards is not None:
-                raise UserError("`train` lists the data of each worker already; remove `shards`")
-            self.train, self.shards = joined(cast(list[Any], self.train))
-        if any(map(is_per_worker, self.held_out.values())):
-            raise UserError(
-                "only `train` may list the data of each worker; join held-out sets with a"
-                " ConcatDataset, and name each worker's test samples in `test_shards`"
-            )
+    def _join_worker_data(self) -> dict[str, tuple[Loader, ...]]:
+        """Convert each list with the data of each worker to one set, and return the entries."""
+        parts = {}
+        for name, shards in ("train", "shards"), ("test", "test_shards"), ("validation", None):
+            if entries := per_worker(getattr(self, name)):
+                if shards and getattr(self, shards) is not None:
+                    raise UserError(f"`{name}` lists the data of each worker; remove `{shards}`")
+                data, indices, parts[name] = joined(entries, name)
+                setattr(self, name, data)
+                if shards:
+                    setattr(self, shards, indices)
+        return parts
 
     def _prepare_data_sets(self, train_loader: Loader | None) -> None:
         """Convert the training data and the held-out data to data sets."""
         self.train = as_dataset(self.train, "train")
         if not isinstance(self.train, Stream):
-            self.train = prepared(self.train, train_loader and train_loader.worker_init)
+            self.train = train_loader.prepare(self.train) if train_loader else prepared(self.train)
         for name, data in self.held_out.items():
             setattr(self, name, prepared(as_dataset(data, name)))
 
@@ -340,11 +341,12 @@ class Task:
         target = target_of(sample)
         return is_flat(target) and is_integer(torch.as_tensor(target))
 
-    def _unpack_loaders(self) -> dict[str, Loader]:
+    def _unpack_loaders(self, parts: Mapping[str, tuple[Loader, ...]]) -> dict[str, Loader]:
         """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""
         given = {"train": self.train, **self.held_out}
         arguments = Collates(self.collate, self.test_collate)
-        loaders, (self.collate, self.test_collate) = take_apart(given, arguments, loaders_of(self))
+        loaders, collates = take_apart(given, arguments, loaders_of(self), parts)
+        self.collate, self.test_collate = collates
         for name, data in given.items():
             if not isinstance(data, DataLoader):
                 continue

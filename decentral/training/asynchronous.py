@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decentral.core.averaging.buffers import BufferAverages, with_change
 from decentral.core.comm import Comm
-from decentral.core.gradient import Gradient
+from decentral.core.gradient import Gradient, GradientOfSome
 from decentral.core.layout import Layout
 from decentral.core.measurements import Measurements, sketch
 from decentral.core.rule import Rule
@@ -24,7 +24,6 @@ from decentral.core.segment import AsyncEvent, Report, Segment
 from decentral.core.stacked import StackedComm
 from decentral.core.weighting import scaled_step
 from decentral.network.matchings import Matchings
-from decentral.training.interfaces import GradientOfSome
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.worker_optimizer import load_optimizer
 from decentral.utils.counter_random import hash64

@@ -19,17 +19,6 @@ class EditableGradient(Gradient, Protocol):
         ...
 
 
-class GradientOfSome(Gradient, Protocol):
-    """The gradient of stacked workers that are at different steps."""
-
-    def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Compute the gradients of the workers `rows` only, and return their losses.
-
-        Worker `rows[i]` uses its batch of step `steps[i]`. The gradients are stored in `value`.
-        """
-        ...
-
-
 class Outer:
     """An outer optimizer, which turns a global average into the next model (algorithms/outer.py).
 

@@ -91,7 +91,7 @@ class StepHooks(Extension):
         now = Now(step, steps, _epoch_at(position, self.epoch_steps), segment.values)
         # Equal random numbers keep equal models equal, also among the processes of a worker.
         seed = int(hash64(_STREAM, self.seed, step, name == AFTER_STEP)) % 2**63
-        with self.watching(), self.data_edits.in_hook():
+        with self.watching(), self.data_edits.watching():
             self.edit(partial(self._call, name, now, seed, self.paused))
 
     def _call(

@@ -222,29 +222,20 @@ class WorkerOptimizer(LocalOptimizer):
 
     def start_step(self, step: int, comm: Comm, correction: Tensor | None) -> Callable[[], None]:
         skips = None if self.passes.weights is None else self.passes.weights == 0
-        if skips is not None and self._x.dim() == 1:
-            if skips:
-                self.passes.count(self._x.new_zeros(()), step, comm)
-                return self._create_state if step == 0 else lambda: None
+        if skips is not None and skips.all():
+            self.passes.count(self._x.new_zeros(skips.shape), step, comm)
+            return self._create_state if step == 0 else lambda: None
+        if skips is None or not skips.any():
             skips = None
-        with self._undoing_pass(skips):
             self.passes.compute_gradient(step, comm)
+        else:
+            self.passes.compute_gradient(step, comm, (~skips).nonzero().flatten().tolist())
         is_plain = correction is None and skips is None and self.scaling is None
         if is_plain and self.skipped_parameters() is None:
             return self.optimizer.step
         gradient = self.passes.gradient.value
         direction = gradient if correction is None else gradient + correction
         return partial(self.descend, direction, correction is None, skips)
-
-    @contextmanager
-    def _undoing_pass(self, skips: Tensor | None) -> Iterator[None]:
-        """Restore the models of the stacked workers in `skips`, bool [n], on exit."""
-        gradient = self.passes.gradient
-        tensors = () if skips is None else (self._x, gradient.buffers, *gradient.counters.values())
-        before = [tensor[skips] for tensor in tensors]
-        yield
-        for tensor, rows in zip(tensors, before, strict=True):
-            tensor[skips] = rows
 
     def _create_state(self) -> None:
         """Give the optimizer a state without a step, because joining workers average the states."""

@@ -67,7 +67,10 @@ class Scaffold(StepRule):
         """Step with a drift-corrected gradient. At a global average, update the correction."""
         lr_sum = replica.state["lr_sum"]
         replica.local_step(correction_of(replica))
-        lr_sum += replica.lr
+        trains = replica.passes.weights  # 0 while a worker rests after its local epochs
+        lr_sum += (
+            replica.lr if trains is None else replica.lr * (trains > 0).unsqueeze(-1).to(lr_sum)
+        )
         if replica.averaging is not Averaging.EVERYONE:
             replica.average()
             return

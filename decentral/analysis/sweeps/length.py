@@ -34,7 +34,9 @@ def loader_batch_size(config: Config) -> int | None:
 def _sizes(config: Config) -> tuple[int, int]:
     """Return the batch size and the number of samples of the task."""
     task = config.task
-    key = repr((task, task.has_batch_size, config.workers, config.seed, config.epochs))
+    key = repr(
+        (task, task.has_batch_size, config.workers, config.seed, config.epochs, config.local_epochs)
+    )
     if key not in _samples:
         built, _, split = split_task(config)
         _samples[key] = built.task.batch_size, split.samples

@@ -9,7 +9,6 @@ import numpy as np
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.outer_steps import OuterSteps
-from decentral.algorithms.selection import participation_of
 from decentral.config.options import call
 from decentral.config.schema import CODEC_SHARE, Config, NetworkConfig
 from decentral.core.averaging.overlap import MAX_DELAY
@@ -33,8 +32,8 @@ def clock_options(
 ) -> dict[str, Any]:
     """Return the keyword arguments of `Clock` for `config`.
 
-    The caller adds `compute_s`, `topology` and `timeline`. A run that `resumes` keeps a
-    `network.file` with unknown units, which earlier releases have accepted.
+    The caller adds `compute_s`, `topology`, `timeline` and `participation`. A run that `resumes`
+    keeps a `network.file` with unknown units, which earlier releases have accepted.
 
     Raises:
         UserError: If the network settings conflict with each other or with the method.
@@ -62,7 +61,6 @@ def clock_options(
         "nodes": nodes,
         "groups": consecutive_groups(config.workers, algorithm.schedule.groups),
         "faults": Faults(config.faults, config.seed, config.workers) if config.faults else None,
-        "participation": participation_of(config, algorithm),
         "turn_steps": algorithm.gossip_period,
         "cluster": cluster if network.file is not None else None,
         "compute_scale": compute_scale(cluster, config.workers),

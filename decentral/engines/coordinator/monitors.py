@@ -1,7 +1,7 @@
 """The columns of a record that show how training goes: gradient norm, throughput and memory."""
 
 import math
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 import numpy as np
 import torch
@@ -38,6 +38,7 @@ class Monitors(Monitor):
         self._experiment = experiment
         self._prefix = "sim_" if experiment.config.engine == "sim" else ""
         self._totals = _Totals()
+        self._is_resting = False  # whether no worker has trained in the last step
         self._batches = 0  # of each worker, in the last step
         if self._prefix and experiment.config.sim.device == "cuda":
             torch.cuda.reset_peak_memory_stats()  # this process may have simulated other runs
@@ -55,13 +56,21 @@ class Monitors(Monitor):
             pace = [segment.pace[worker] for worker in members]
             taken = sum(trains(pace, step) for step in steps)
         elif (participation := self._experiment.participation) is not None:
-            taken = sum(participation.drawn(step, members) for step in steps)
+            taken = sum(participation.trains(step, members) for step in steps)
+            self._is_resting = not participation.trains(report.stop - 1, members).any()
+        if config.local_epochs and not taken.any():
+            return
+        if config.local_epochs and not totals.samples:  # until now, they were the last record's
+            totals.targets = totals.target_loss = 0.0
         totals.samples += float((sizes * taken).sum() * batches)
-        if report.targets is not None and report.target_loss is not None:
-            finite = np.isfinite(report.target_loss)
+        targets, losses = report.targets, report.target_loss
+        if targets is None and config.local_epochs:  # each step of a worker has the same weight
+            targets, losses = taken, report.loss
+        if targets is not None and losses is not None:
+            finite = np.isfinite(losses)
             counted = finite if finite.any() else ~finite  # as in `mean_of_finite`
-            totals.targets += float(report.targets[counted].sum())
-            totals.target_loss += float(report.target_loss[counted].sum())
+            totals.targets += float(targets[counted].sum())
+            totals.target_loss += float(losses[counted].sum())
 
     def columns(self, report: Report, record: Record) -> Record:
         now_s = float(record[f"{self._prefix}time_s"] or 0.0)
@@ -69,14 +78,16 @@ class Monitors(Monitor):
         config = self._experiment.config
         counts_targets = config.gradient.mean_over == "targets"
         columns: Record = {}
-        if counts_targets:
+        if config.local_epochs:  # if all workers rest until the next record, it repeats this loss
+            self._totals = replace(totals, began_s=now_s, samples=0.0)
+        if counts_targets or config.local_epochs:
             columns["loss"] = totals.target_loss / (totals.targets or 1.0)
-        if report.unclipped_square is not None:
+        if report.unclipped_square is not None and not self._is_resting:
             columns[GRADIENT_NORM] = mean_of_finite(np.sqrt(report.unclipped_square))
         if (seconds := now_s - totals.began_s) > 0:
             columns[self._prefix + SAMPLES] = totals.samples / seconds
             if counts_targets:
-                columns[self._prefix + TOKENS] = totals.targets / seconds
+                columns[self._prefix + TOKENS] = totals.targets / seconds if totals.samples else 0.0
         if report.gpu_bytes:
             columns[self._prefix + GPU_PEAK] = report.gpu_bytes / 1e9
         if config.norm_test is not None:

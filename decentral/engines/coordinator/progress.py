@@ -105,7 +105,7 @@ class RunProgress(StepCount):
         None if that is unknown: with a stream, with full batches, or if workers skip steps.
         """
         config = self._config
-        skips = config.participation < 1 or config.pace != "equal"
+        skips = config.has_rounds or config.pace != "equal"
         if skips or config.task.sampling == "full" or not self._data_size:
             return None
         return self._order().drawn_before(batches) * config.task.batch_size / self._data_size

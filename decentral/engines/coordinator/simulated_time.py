@@ -118,7 +118,12 @@ def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
     timeline = Timeline(steps) if steps else None
     early = early_sending(experiment.config, experiment.algorithm, tensor_bytes_of(experiment))
     return Clock(
-        compute_s, topology=experiment.topology, timeline=timeline, early=early, **experiment.clock
+        compute_s,
+        topology=experiment.topology,
+        timeline=timeline,
+        early=early,
+        participation=experiment.participation,
+        **experiment.clock,
     )
 
 

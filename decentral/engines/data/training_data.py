@@ -13,6 +13,7 @@ from torch import Tensor
 from decentral.config.epochs import steps_for_samples
 from decentral.config.schema import Config
 from decentral.core.data_order import DataOrder
+from decentral.core.pace import steps_taken
 from decentral.engines.data.batch_size import processes_of
 from decentral.tasks import (
     Data,
@@ -27,6 +28,7 @@ from decentral.tasks import (
 from decentral.tasks.build import split_data
 from decentral.tasks.data import as_labels
 from decentral.tasks.sampling.data_order import OrderSampler, QueueSampler, SampleQueue
+from decentral.tasks.sampling.own_batches import OwnSampler, Passes
 from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of
 
@@ -38,12 +40,14 @@ class Split(NamedTuple):
         shards: Each worker's samples while all workers are present.
         validation: The samples that are held out of the shards, or None.
         samples: The number of samples in an epoch. A sampler's batches count as if they all had
-            `task.batch_size` samples.
+            `task.batch_size` samples. With local epochs, each worker counts like the largest.
+        passes: The passes of each worker, if workers make their own.
     """
 
     shards: list[Tensor]
     validation: Tensor | None
     samples: int
+    passes: Sequence[Passes] = ()
 
 
 @dataclass(frozen=True)
@@ -75,7 +79,9 @@ class TrainingData:
         config = self.config
         task = self.task
         begins_small = config.min_workers is not None and self.initial_workers < config.workers
-        has_own_split = task.shards is not None or isinstance(task.train, Stream)
+        has_own_split = (
+            task.shards is not None or self.split.passes or isinstance(task.train, Stream)
+        )
         if not begins_small or has_own_split:
             return self.shards
         return split_data(task, config.task, self.initial_workers, config.seed)[0]
@@ -89,12 +95,13 @@ class TrainingData:
         """Map each present worker in `members` (None means all) to its sample indices.
 
         The shards of absent workers are added to those of the members, round-robin. With
-        `shares_samples`, all members read equal parts of the data instead, so none is added.
+        `shares_samples`, all members read equal parts of the data instead, so none is added. Nor
+        is one added to workers that make their own passes.
         """
         split = self.split_of(members)
         if members is None or len(members) == len(split):
             return dict(enumerate(split))
-        if self.shares_samples:
+        if self.shares_samples or self.split.passes:
             return {worker: self.shards[worker] for worker in members}
         assigned = {worker: [self.shards[worker]] for worker in members}
         absent = sorted(set(range(len(self.shards))) - set(members))
@@ -163,6 +170,8 @@ class TrainingData:
         last = sys.maxsize if config.epochs is None else math.ceil(config.epochs) - 1
 
         def epochs_at(step: int) -> Tensor:
+            if isinstance(sampler, OwnSampler):
+                return sampler.passes_at(step)
             if isinstance(sampler, OrderSampler):
                 return sampler.passes_at(step).clamp(max=last)
             drawn = step * workers if order is None else order.drawn_before(step)
@@ -179,6 +188,8 @@ class TrainingData:
     ) -> Sampler:
         options = self.config.task
         seed = self.config.seed
+        if self.split.passes:
+            return OwnSampler(self.split.passes, self._position_of, seed, workers, local_rank)
         if (batches := order_of(self.task)) is not None:
             present = tuple(range(self.config.workers) if members is None else members)
             if order is None or not order.has_changed:
@@ -201,6 +212,24 @@ class TrainingData:
             sampling=options.sampling,
             local_rank=local_rank,
         )
+
+    def _position_of(self, worker: int, batch: int, pace: float) -> int:
+        """Return the position among a worker's own passes of the run's batch number `batch`."""
+        config = self.config
+        accumulate = config.gradient.accumulate
+        if config.local_epochs is not None:
+            number, index = divmod(batch, config.algorithm.options["period"] * accumulate)
+            return number * config.local_epochs * self.split.passes[worker].count + index
+        step, index = divmod(batch, accumulate)
+        return int(steps_taken(pace, step)) * accumulate + index
+
+    @property
+    def steps_in_round(self) -> tuple[int, ...] | None:
+        """The number of steps of each worker's local epochs, or None if all take every step."""
+        epochs, accumulate = self.config.local_epochs, self.config.gradient.accumulate
+        if epochs is None or not self.split.passes:
+            return None
+        return tuple(-(-epochs * each.count // accumulate) for each in self.split.passes)
 
     @cached_property
     def _queue_of(self) -> Callable[[int, int], SampleQueue]:

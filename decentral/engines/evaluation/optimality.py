@@ -108,6 +108,10 @@ def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
             experiment.algorithm.clip_changes is not None,
             "algorithm.clip_changes scales large changes down",
         ),
+        (
+            config.local_epochs and max(sizes) > min(sizes),
+            "local_epochs gives small workers fewer steps",
+        ),
         (config.pace == "by_speed", "pace=by_speed gives slow workers fewer steps"),
         (
             is_drawn_by_size and max(sizes) > min(sizes) + 1,

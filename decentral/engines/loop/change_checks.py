@@ -1,6 +1,6 @@
 """Decides at which records a run looks for changes that do not reach its workers."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
 from decentral.engines.checks.lost_changes import LostChanges
@@ -15,15 +15,17 @@ class ChangeChecks:
     Checks raise RunError if the user's model or loss has changed.
     """
 
-    def __init__(self, coordinator: RunCoordinator, engine: RunEngine, has_callbacks: bool):
+    def __init__(self, coordinator: RunCoordinator, engine: RunEngine, callbacks: Sequence[object]):
         experiment = engine.experiment
         config = experiment.config
         has_stream = config.engine == "sim" and isinstance(experiment.task.train, Stream)
-        self.is_needed = (has_stream or has_callbacks) and config.task.is_own
+        self.is_needed = (has_stream or bool(callbacks)) and config.task.is_own
         self._suspect = "a callback or the stream" if has_stream else "a callback"
         self._coordinator = coordinator
         self._records = 0
         self._data_edits = experiment.data_edits if config.engine == "sim" else None
+        if self._data_edits is not None:
+            self._data_edits.expect(callbacks)
         self._changes = None
         if self.is_needed:
             self._changes = LostChanges(experiment, coordinator.average_model, engine.changed_paths)
@@ -39,7 +41,7 @@ class ChangeChecks:
         """Enclose the callbacks of a record."""
         with (
             nullcontext() if self._changes is None else self._changes.in_callbacks(),
-            nullcontext() if self._data_edits is None else self._data_edits.in_callbacks(),
+            nullcontext() if self._data_edits is None else self._data_edits.watching(),
         ):
             yield
 

@@ -55,7 +55,7 @@ class TrainingLoop:
         self._checkpoints = output.checkpoints
         self._watcher = watcher
         self._callbacks = Callbacks(callbacks)
-        self._change_checks = ChangeChecks(coordinator, engine, bool(callbacks))
+        self._change_checks = ChangeChecks(coordinator, engine, callbacks)
         self._config = coordinator.config
         self._shown_steps = self._config.steps  # the total that the watcher knows
         self._times = coordinator.times

@@ -87,7 +87,7 @@ class WaitingAdvice:
         """Give the advice for the main cause of the waiting, if that cause is known yet."""
         waiting = f"workers wait for {waits.waiting_s / waits.total_s:.0%} of the training time"
         main_cause = waits.main_cause()
-        if self._experiment.config.participation < 1 and main_cause is not Cause.NETWORK:
+        if self._experiment.config.has_rounds and main_cause is not Cause.NETWORK:
             return  # workers that are not sampled for a round are meant to wait
         match main_cause:
             case Cause.NETWORK:

@@ -3,6 +3,7 @@
 import logging
 import math
 import time
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 from decentral.config.user_code import user_function
 from decentral.core.data_order import DataOrder
 from decentral.core.events import consecutive_groups
+from decentral.core.pace import trains
 from decentral.core.segment import Report, Segment
 from decentral.core.stacked import StackedComm
 from decentral.core.synchronous import SynchronousReplica
@@ -151,6 +153,8 @@ class Simulator(RunEngine):
             self._reader.close()
         loader = self._gradient.loader
         loader.sampler = sampler
+        if not self.experiment.config.algorithm.is_own:  # a user's rule may compute idle workers
+            sampler.trains_at = partial(_trains_at, self.experiment, weakref.proxy(sampler))
         loader.reader = self._reader = self.experiment.reader(sampler, self._model.device)
 
     def _using_threads(self, threads: int | None = None) -> AbstractContextManager[None]:
@@ -173,6 +177,7 @@ class Simulator(RunEngine):
             self._order, members = order, self.members
             self._use_sampler(self.experiment.data.sampler([*members], members, order=order))
         segment = segment.of_workers(self.members)
+        self._gradient.sampler.pace = segment.pace
         began = time.monotonic()
 
         def stops_before(step: int) -> bool:
@@ -360,6 +365,14 @@ class Simulator(RunEngine):
         outer_model = replica.common if isinstance(replica, StackedReplicas) else None
         x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self.experiment, x, buffers)
+
+
+def _trains_at(experiment: Experiment, sampler: Sampler, batch: int) -> np.ndarray:
+    """Return which workers of `sampler` train on their batch number `batch`, bool [n]."""
+    step = batch // experiment.config.gradient.accumulate
+    if experiment.participation is not None:
+        return experiment.participation.trains(step, sampler.workers)
+    return trains(sampler.pace or [1.0] * len(sampler.workers), step)
 
 
 def _merge_emas_(state: dict[str, Any], sources: Sequence[int], stored: Sequence[int]) -> None:

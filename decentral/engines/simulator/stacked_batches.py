@@ -11,8 +11,8 @@ from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task, fetch, read
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.data import is_collated
+from decentral.tasks.sampling.data_order import OrderSampler
 from decentral.tasks.sampling.sampler import joined
-from decentral.tasks.task import order_of
 from decentral.training.model.flat_model import FlatModel, Tensors
 
 
@@ -73,7 +73,8 @@ class StackedBatches:
             return self.reader(micro)
         if any((micro, row) not in self._untaken for row in selection.rows):
             batches = zip(*self.reader(micro), strict=True)
-            self._untaken = {(micro, row): batch for row, batch in enumerate(batches)}
+            rows = self.sampler.rows_at(micro)
+            self._untaken = {(micro, row): batch for row, batch in zip(rows, batches, strict=True)}
         return joined(self._task.train, [self._untaken.pop((micro, row)) for row in selection.rows])
 
     def _read(self, selection: Selection) -> Tensors:
@@ -85,6 +86,8 @@ class StackedBatches:
             if is_everyone:
                 return draw(micros[0])
             by_micro = {m: draw(m) for m in sorted(set(micros))}
+            if len(by_micro) == 1:
+                return by_micro[micros[0]][rows]
             return torch.stack([by_micro[m][row] for m, row in zip(micros, rows, strict=True)])
 
         size = None
@@ -107,7 +110,7 @@ class StackedBatches:
             before.restore()
             return (nests * min(2, n),)
         selection = Selection.everyone(n, 0)
-        if order_of(self._task) is not None and len({*self.sampler.sizes_at(0)}) > 1:
+        if isinstance(self.sampler, OrderSampler) and len({*self.sampler.sizes_at(0)}) > 1:
             selection = selection.at([0, 0])  # padding could make a user's sampler's batch invalid
         return tuple(tensor[:2] for tensor in self.samples(self.load(selection)))
 

@@ -235,16 +235,21 @@ class StackedGradient:
 
         Only these rows of `value` change. Returns the losses of these workers, [k].
         """
-        self.reduction.clear_loss_parts(rows)
+        reduction = self.reduction
+        reduction.clear_loss_parts(rows)
         per_micro = zip(*(self._micros(step) for step in steps), strict=True)
         losses = [
             self._pass(Selection(rows, [micro for micro, _ in micros]), micros[0][1])
             for micros in per_micro
         ]
-        gradient = self.value[rows]
-        self.reduction.finish_(gradient, len(losses))
-        self.value[rows] = gradient
-        return self.reduction.mean_loss(losses)
+        if len(losses) > 1 or reduction.clip_norm is not None or reduction.measures_norm:
+            gradient = self.value[rows]
+            reduction.finish_(gradient, len(losses))
+            self.value[rows] = gradient
+            if (square := reduction.square) is not None:
+                reduction.square = square.new_zeros(len(self.value))
+                reduction.square[rows] = square
+        return reduction.mean_loss(losses)
 
     def losses(self, step: int) -> Tensor:
         """Return each worker's loss on its batches of `step`, [n], without computing gradients."""

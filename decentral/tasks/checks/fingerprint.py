@@ -88,6 +88,9 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
             entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
     if "train" in loaders_of(task):
         entries["the batch size of the loader"] = loaders_of(task)["train"].batch_size or "varies"
+        if parts := loaders_of(task)["train"].parts:
+            settings = [(p.batch_size, p.drop_last, type(p.sampler).__name__) for p in parts]
+            entries["the settings of the workers' loaders"] = _hash(repr(settings).encode())
     if (order := order_of(task)) is not None:
         entries[FIRST_EPOCH] = order.checksum()
     if task.shards is not None:

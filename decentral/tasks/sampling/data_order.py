@@ -192,14 +192,18 @@ class OrderSampler(Sampler):
             return positions
         return positions * self._whole_batches + self._local_rank[0]
 
+    def _batches_at(self, step: int) -> tuple[Tensor, Tensor]:
+        """Return the workers' batches and their sizes, as `SamplerOrder.batches` does."""
+        assert step >= self._order.since, "earlier batches were read by other members"
+        return self._batches.batches(self._positions(step))
+
     def _at(self, step: int) -> tuple[Tensor, list[int]]:
         """Return the `indices` and the `sizes_at` of `step`."""
-        assert step >= self._order.since, "earlier batches were read by other members"
         if step not in self._drawn:
             if len(self._drawn) == MAX_CACHED_BLOCKS:
                 del self._drawn[next(iter(self._drawn))]
             rank, processes = self._local_rank if self._whole_batches is None else (0, 1)
-            indices, sizes = self._batches.batches(self._positions(step))
+            indices, sizes = self._batches_at(step)
             if processes > 1:  # a short batch repeats samples, so that all processes get as many
                 sizes = -(-sizes // processes)
                 places = torch.arange(rank, int(sizes.max()) * processes, processes)

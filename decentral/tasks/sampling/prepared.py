@@ -3,8 +3,8 @@
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,6 +20,8 @@ from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
 
 WorkerInit = Callable[[int], None]
+# The data sets that a DataLoader's processes would read, each with its `worker_init_fn`.
+InProcesses = Sequence[tuple[Any, WorkerInit | None]]
 _EPOCHS = int.from_bytes(b"dataset", "little")  # separates this from other uses of the seed
 # The epoch of each data set's latest `set_epoch`. Unlike an attribute, a snapshot does not restore
 # it. Nor does a snapshot restore an epoch in shared memory, which must then be set again.
@@ -33,9 +35,12 @@ class Prepared(Subset[Any]):
     attributes together with the data set, so the preparation is repeated after a trial.
     """
 
-    def __init__(self, dataset: Any, worker_init: WorkerInit | None):
+    _in_processes: InProcesses = ()  # earlier releases have pickled none
+
+    def __init__(self, dataset: Any, worker_init: WorkerInit | None, in_processes: InProcesses):
         super().__init__(dataset, range(len(dataset)))
         self._worker_init = worker_init
+        self._in_processes = in_processes
         self._process: int | None = None  # in which `worker_init` was called
         self._begun: tuple[int, int] | None = None  # the epoch, and the seed of its run
         self._generators: list[Any] = []
@@ -52,7 +57,7 @@ class Prepared(Subset[Any]):
         return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
-        with self._as_loader_process():
+        with _as_loader_process(self.dataset) if self._in_processes else nullcontext():
             if self._process != os.getpid():
                 self._start_process()
             with seeding(self._generators):
@@ -76,27 +81,29 @@ class Prepared(Subset[Any]):
         self._process = None  # a DataLoader starts new processes for each epoch
 
     def _start_process(self) -> None:
-        if self._worker_init is not None:
-            # The function often seeds the generators, but each batch has its own seed.
-            with forked_generators(), _keeping_process_settings():
-                self._worker_init(0)
+        for dataset, start in self._in_processes or [(self.dataset, self._worker_init)]:
+            if start is not None:
+                # The function often seeds the generators, but each batch has its own seed.
+                with _as_loader_process(dataset), forked_generators(), _keeping_process_settings():
+                    start(0)
         self._generators = generators_of(self.dataset)
         self._process = os.getpid()
 
-    @contextmanager
-    def _as_loader_process(self) -> Iterator[None]:
-        """Let `get_worker_info` describe this process, if the loader has a `worker_init_fn`."""
-        if self._worker_init is None:
-            yield
-            return
-        before = get_worker_info()
-        seed = torch.initial_seed()
-        info = torch_worker.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=self.dataset)
-        set_existing(torch_worker, _worker_info=info)
-        try:
-            yield
-        finally:
-            set_existing(torch_worker, _worker_info=before)
+
+class InLoaderProcess(Prepared):
+    """A data set that needs no preparation, but may call `get_worker_info`."""
+
+
+@contextmanager
+def _as_loader_process(dataset: Any) -> Iterator[None]:
+    """Let `get_worker_info` describe this process as the only one of a loader of `dataset`."""
+    before = get_worker_info()
+    info = torch_worker.WorkerInfo(id=0, num_workers=1, seed=torch.initial_seed(), dataset=dataset)
+    set_existing(torch_worker, _worker_info=info)
+    try:
+        yield
+    finally:
+        set_existing(torch_worker, _worker_info=before)
 
 
 @contextmanager
@@ -115,15 +122,17 @@ def _keeping_process_settings() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def prepared(data: Any, worker_init: WorkerInit | None = None) -> Any:
+def prepared(
+    data: Any, worker_init: WorkerInit | None = None, in_processes: InProcesses = ()
+) -> Any:
     """Return the data set `data` as a `Prepared` if it needs that, and otherwise unchanged."""
     inner = data.dataset if isinstance(data, Subset) else data
     if isinstance(data, Prepared) or isinstance(inner, Prepared):
         return data
     generators = [] if isinstance(data, list) else generators_of(data)
     if worker_init is not None or generators or sets_with_epochs(data):
-        return Prepared(data, worker_init)
-    return data
+        return Prepared(data, worker_init, in_processes)
+    return InLoaderProcess(data, None, in_processes) if in_processes else data
 
 
 def unwrapped(data: Any) -> Any:

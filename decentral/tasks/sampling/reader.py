@@ -172,7 +172,11 @@ class Reader:
 
 
 def _epochs_at(sampler: Sampler, step: int) -> set[int]:
-    return set() if sampler.epochs_at is None else {*sampler.epochs_at(step).tolist()}
+    return (
+        set()
+        if sampler.epochs_at is None
+        else {*sampler.epochs_at(step)[sampler.rows_at(step)].tolist()}
+    )
 
 
 def _read_within(epochs: set[int], data: Data, sampler: Sampler, step: int) -> Batch:
@@ -181,9 +185,12 @@ def _read_within(epochs: set[int], data: Data, sampler: Sampler, step: int) -> B
 
 
 def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:
-    return read(
-        data, sampler.indices(step), sampler, lambda draw: draw(step), sampler.sizes_at(step)
-    )
+    """Read the batches of the workers in `sampler.rows_at(step)`."""
+    if not (rows := sampler.rows_at(step)):
+        return ()
+    sizes = sampler.sizes_at(step)
+    indices, sizes = sampler.indices(step)[rows], [sizes[row] for row in rows]
+    return read(data, indices, sampler, lambda draw: draw(step)[rows], sizes)
 
 
 def _differing(first: list[Tensor], second: list[Tensor]) -> set[int]:

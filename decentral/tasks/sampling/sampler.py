@@ -8,6 +8,7 @@ seeded before each worker's samples are read, and so are the Dataset's own (prep
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
@@ -48,6 +49,9 @@ class Sampler:
     is_uneven = False  # whether batches may differ in size; see `sizes_at`
     # Maps a step to the epoch of each worker's batch, int64 [workers], if the data need to know it.
     epochs_at: Callable[[int], Tensor] | None = None
+    # Maps a step to the workers that train in it, bool [workers], if others need no batch.
+    trains_at: Callable[[int], np.ndarray] | None = None
+    pace: Sequence[float] | None = None  # of each worker: see core/pace.py
 
     def __init__(
         self,
@@ -97,6 +101,12 @@ class Sampler:
         if self._latest_seeds is None or self._latest_seeds[0] != step:  # workers may ask in turn
             self._latest_seeds = step, hash64(self._sample_seeds, step)
         return self._latest_seeds[1]
+
+    def rows_at(self, step: int) -> list[int]:
+        """Return the positions in `workers` of those that need a batch for `step`."""
+        if self.trains_at is None:
+            return [*range(len(self.workers))]
+        return np.flatnonzero(self.trains_at(step)).tolist()
 
     def indices(self, step: int) -> Tensor:
         """Return this local rank's sample indices for `step`, int64 [workers, batch]."""

@@ -10,7 +10,7 @@ import reprlib
 import zlib
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -54,6 +54,9 @@ class SamplerOrder:
         batch_size: The number of indices in a batch. The last batch of an epoch may be shorter.
         drop_last: Whether to drop such a batch. None keeps it in a batch sampler too, if that has
             an attribute `drop_last`.
+        left_out: The indices to omit, if `sampler` belongs to a single worker. None if it must
+            describe the data of all workers.
+        cached_samples: The number of samples of earlier epochs to keep.
     """
 
     def __init__(
@@ -63,15 +66,20 @@ class SamplerOrder:
         seed: int,
         batch_size: int | None,
         drop_last: bool | None,
+        left_out: Collection[int] | None = None,
+        cached_samples: int = MAX_CACHED_SAMPLES,
     ):
         self._original, self._dataset = sampler, dataset
         self._seed = seed
+        self._left_out = left_out
+        self._cached_samples = cached_samples
         self._batch_size, self._drop_last = batch_size, drop_last
         self._starts = [0]  # the position of the first batch of each epoch that is known
         self._cached: dict[int, Epoch] = {}
         self._restart()
         self.first = self.epoch(0)
-        self._check_whole()
+        if left_out is None:
+            self._check_whole()
 
     def checksum(self) -> str:
         """Return a hash of the first epoch, which does not depend on a chosen batch size."""
@@ -120,6 +128,12 @@ class SamplerOrder:
         self._list_until(int(positions[-1]))
         return torch.searchsorted(torch.tensor(self._starts), positions, right=True) - 1
 
+    def locate(self, position: int) -> tuple[int, int]:
+        """Return the epoch of the batch at `position`, and its index within that epoch."""
+        self._list_until(position)
+        number = bisect_right(self._starts, position) - 1
+        return number, position - self._starts[number]
+
     def _list_until(self, position: int) -> None:
         while self._starts[-1] <= position:
             self.epoch(len(self._starts) - 1)
@@ -158,7 +172,8 @@ class SamplerOrder:
                 f" {first_line(error)}. Open files and create iterators in its __iter__"
             ) from error
         for part in self._parts_of(self._sampler):
-            _undo_sharding(part)
+            if self._left_out is None:
+                _undo_sharding(part)
             if self._drop_last is None and getattr(part, "__dict__", {}).get("drop_last") is True:
                 part.drop_last = False
 
@@ -204,7 +219,7 @@ class SamplerOrder:
         if self._next == len(self._starts):
             self._starts.append(self._starts[-1] + epoch.batches)
         self._cached[number] = epoch
-        while len(self._cached) > max(2, MAX_CACHED_SAMPLES // len(epoch.samples)):
+        while len(self._cached) > max(2, self._cached_samples // len(epoch.samples)):
             del self._cached[next(iter(self._cached))]
 
     def _listed(self) -> Epoch:
@@ -243,9 +258,10 @@ class SamplerOrder:
 
     def _extend(self, indices: array[int], new: Any) -> None:
         """Append the `new` indices. An error of the sampler's own code passes unchanged."""
+        left_out = self._left_out
         values: Any = [*new] if isinstance(new, Iterable) else new
         try:
-            indices.extend(values)
+            indices.extend([i for i in values if i not in left_out] if left_out else values)
         except TypeError:
             what = "lists of integers" if self._batch_size is None else "integers"
             raise UserError(

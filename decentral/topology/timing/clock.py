@@ -269,7 +269,7 @@ class Clock:
             duration_s *= trains(self.pace, event.step)
         if self._participation is not None:
             members = self._members
-            duration_s[members] *= self._participation.drawn(event.step, members.tolist())
+            duration_s[members] *= self._participation.trains(event.step, members.tolist())
         self.now = now + duration_s
         self._just_computed_s = duration_s
         if self._idle_from is None:

@@ -103,7 +103,9 @@ def _take_steps(worker: ClusterWorker, segment: Segment) -> Report:
         return worker.stops_before(step)
 
     try:
-        report = worker.replica.run_steps(segment.of_workers([worker.number]), before_step)
+        own = segment.of_workers([worker.number])
+        gradient.sampler.pace = own.pace
+        report = worker.replica.run_steps(own, before_step)
         _observe_values(worker)
         _check_stream(worker, segment.start, report.stop)
     except StepError:
