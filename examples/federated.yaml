@@ -1,5 +1,5 @@
-# FedAvg against Gossip-PGA, on the four clients of federated.py. Only FedAvg weights clients by
-# their number of samples.
+# FedAvg against Gossip-PGA, on the four clients of federated.py. FedAvg samples three clients
+# for each round, and weights them by their number of samples.
 workers: 4
 epochs: 30
 task: {name: "federated:clients"}
@@ -11,8 +11,9 @@ compare:
   seeds: 3
   methods:
     fedavg:
-      algorithm: {name: local_sgd, period: epoch}
+      algorithm: {name: local_sgd, local_epochs: 1}
       weighting: samples
+      participation: 0.75
     gossip_pga:
       algorithm: {name: gossip_pga, period: epoch}
       topology: ring

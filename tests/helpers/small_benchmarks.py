@@ -37,6 +37,7 @@ SCRIPTS = {
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
 SUBCOMMANDS = {
     "bad_days",
+    "fedavg",
     "gpu_rate",
     "long_job",
     "many_workers",
@@ -60,6 +61,7 @@ SMALL = {
         "--method",
         "gossip_pga, 4 bits",
     ],
+    "fedavg": ["--rounds", "1", "--seeds", "1"],
     "many_workers": ["--workers", "3"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
@@ -166,6 +168,7 @@ DATA = {
         "--cifar",
         write_images(folder)[1],
     ],
+    "fedavg": lambda folder: ["--cifar", write_images(folder)[1]],
     "error_feedback": lambda folder: ["--cifar", write_images(folder)[1]],
     "headline": lambda folder: ["--books", write_books(folder)[1]],
     "equal_steps": lambda folder: write_books(folder, 20_000),
