@@ -230,7 +230,7 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
     if is_partial and not algorithm.may_idle:
         yield (
             f"{idling}: {name} needs all workers, or has no fixed-length rounds; remove"
-            " this key, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
+            " this key, or use local_sgd, scaffold, fedprox, slowmo or diloco"
         )
     for key in _sending_keys(algorithm) if is_partial else ():
         yield f"{key}: requires all workers in each round; remove it, or {idling}"

@@ -52,8 +52,8 @@ def with_samples(config: Config, samples: int, workers: int | None = None) -> Co
     """Return `config` in steps, for that many training `samples` and `workers`. A stream has 0."""
     if not samples or config.norm_test or config.pace != "equal":
         raise UserError(
-            "the length of an epoch is unknown with a stream, norm_test or pace; set"
-            " it, or count steps instead of epochs",
+            "the length of an epoch is unknown with a stream, norm_test or pace; set it, or count"
+            " the run and its period in steps",
             "steps_per_epoch",
         )
     steps = _steps_of_all(config, samples, None if config.local_epochs else workers)
@@ -81,9 +81,10 @@ def in_steps(config: Config, source: Config | None = None) -> Config:
         if length is not None and (every == EPOCH or is_kept):
             changes[name] = section.model_copy(update={key: OneEpoch(length)})
     period = None if length is None else length * _local_epochs(config)
-    if period is not None and period_of(config) == EPOCH:
+    # A stored config has the period of its own `local_epochs`.
+    if period is not None and (period_of(config) == EPOCH or config.local_epochs):
         changes["algorithm"] = config.algorithm.model_copy(update={"period": period})
-    elif config.local_epochs is not None and period_of(config) not in (EPOCH, period):
+    elif config.local_epochs is not None and period_of(config) != EPOCH:
         raise UserError("replaces algorithm.period; remove one", "algorithm.local_epochs")
     return config.model_copy(update=changes) if changes else config
 

@@ -324,7 +324,7 @@ class Experiment(Resolved):
         if steps is not None and max(steps) > period:
             raise UserError(
                 f"the largest worker needs {max(steps)} steps for its local epochs, but a round has"
-                f" {period}; remove this key, or resume with the same workers",
+                f" {period}; remove this key, or keep the workers and the batch size",
                 "steps_per_epoch",
             )
         return Participation(config.participation, period, config.seed, steps)

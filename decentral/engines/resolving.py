@@ -225,15 +225,7 @@ def _own_passes(config: Config, task: Task, shards: Sequence[Tensor]) -> list[Pa
         )
     if not (config.local_epochs or (loader and loader.has_own_orders)):
         return []
-    passes = passes_of(shards, loader, config.task.batch_size, config.seed)
-    for worker, each in enumerate(passes):
-        if not each.count:
-            raise UserError(
-                f"every worker needs a batch, but worker {worker} has {len(each.shard)} samples;"
-                " give it more, or remove drop_last",
-                "task.name",
-            )
-    return passes
+    return passes_of(shards, loader, config.task.batch_size, config.seed)
 
 
 def _with_dtype_of(task: Task, config: Config) -> Config:

@@ -131,3 +131,14 @@ def test_classes_of_the_core_keep_the_names_and_hashes_of_their_earlier_modules(
 )
 def test_a_pickle_finds_a_class_that_has_moved(path, found):
     assert pickle.loads(f"cdecentral.{path}\n.".encode()) is found
+
+
+class Own(TensorDataset):
+    pass
+
+
+@pytest.mark.parametrize(("lists", "content"), [(False, "420b6a3e6fadf36d"), (True, "8af386caecdfff15")])
+def test_a_task_keeps_its_hash_with_reader_processes_and_own_loaders(lists, content):
+    loader = DataLoader(Own(*DATA), 2, num_workers=1)
+    task = Task(torch.nn.Linear(2, 2), cross_entropy, [loader, loader] if lists else loader)
+    assert hashes_of(task).content == content

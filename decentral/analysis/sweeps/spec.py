@@ -762,11 +762,14 @@ def _check_step_times(points: Sequence[Point], compare: CompareConfig) -> None:
     if compare.budget is None or compare.budget.seconds is None:
         return
     labels: dict[str, str] = {}  # the first run with each batch size and model
+    # A run that counts epochs has got its loader's batch size already.
+    has_sizes = any(point.config.task.has_batch_size for point in points)
     for point in points:
         has_own_time = lookup(configs.override({}, point.cell), COMPUTE) is not None
         if point.config.network.compute_ms and not has_own_time:
             task = point.config.task
-            work = [task.batch_size, task.options.get("model")]
+            size = loader_batch_size(point.config) if has_sizes else None
+            work = [size or task.batch_size, task.options.get("model")]
             labels.setdefault(json.dumps(work, default=str, sort_keys=True), point.label)
     if len(labels) > 1:
         first, second, *_ = labels.values()

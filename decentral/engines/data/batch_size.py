@@ -36,10 +36,12 @@ def with_batch_size(config: Config, task: Task) -> Config:
     if size is None:
         return config
     loader = loaders_of(task)["train"]
-    is_fixed = loader.batch_size is None or loader.has_ready_batches or loader.has_several_sizes
+    is_fixed = loader.batch_size is None or loader.has_ready_batches
+    if config.task.has_batch_size and loader.has_several_sizes and config.task.batch_size != size:
+        message = "the workers' loaders differ in their batch sizes; remove this key"
+        raise UserError(message, "task.batch_size")
     if config.task.has_batch_size and is_fixed and config.task.batch_size != size:
         source = "data set" if loader.has_ready_batches else "batch_sampler"
-        source = "own setting" if loader.has_several_sizes else source
         raise UserError(
             f"the loader's {source} makes the batches, so their size cannot be set; got"
             f" {config.task.batch_size}. Remove this key, and change the {source} instead",

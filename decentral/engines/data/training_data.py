@@ -229,7 +229,8 @@ class TrainingData:
         epochs, accumulate = self.config.local_epochs, self.config.gradient.accumulate
         if epochs is None or not self.split.passes:
             return None
-        return tuple(-(-epochs * each.count // accumulate) for each in self.split.passes)
+        counts = (0 if each.is_dropped else each.count for each in self.split.passes)
+        return tuple(-(-epochs * count // accumulate) for count in counts)
 
     @cached_property
     def _queue_of(self) -> Callable[[int, int], SampleQueue]:

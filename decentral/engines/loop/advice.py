@@ -26,6 +26,7 @@ from decentral.training.optim.optimizers import (
 from decentral.training.optim.parameter_groups import describe_split
 from decentral.training.optim.schedule_preview import preview
 from decentral.utils.messages import say, warn
+from decentral.utils.units import first_few
 
 
 def announce(experiment: Experiment, resumes: bool) -> None:
@@ -101,6 +102,9 @@ def _about_loader(experiment: Experiment) -> None:
     config, loader = experiment.config, loaders_of(experiment.task).get("train")
     if loader is None:
         return
+    if dropped := [str(k) for k, each in enumerate(experiment.split.passes) if each.is_dropped]:
+        effect = "takes no step" if config.local_epochs else "keeps its short batch"
+        warn(f"drop_last leaves no batch for worker {first_few(dropped, 3)}, which {effect}")
     if loader.num_workers and config.engine == "sim" and experiment.algorithm.rule.asynchronous:
         say("with an asynchronous method, num_workers loads batches in the background only on Ray")
     if loader.batch_size is None and config.diagnostics and config.diagnostics.of_the_model:

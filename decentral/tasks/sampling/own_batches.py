@@ -11,7 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from decentral.tasks.loaders import Loader
 from decentral.tasks.sampling.data_order import OrderSampler
-from decentral.tasks.sampling.sampler import shard_in_epoch
+from decentral.tasks.sampling.sampler import rows_by_size, shard_in_epoch
 from decentral.tasks.sampling.sampler_order import MAX_CACHED_SAMPLES, SamplerOrder
 from decentral.utils.counter_random import hash64
 
@@ -21,7 +21,10 @@ class ShuffledPasses:
 
     Attributes:
         count: The number of batches in a pass.
+        is_dropped: Whether the loader's `drop_last` leaves no batch. `batch` then ignores it.
     """
+
+    is_dropped = False
 
     def __init__(self, shard: Tensor, size: int, drop_last: bool, seed: int, worker: int):
         self.shard = shard
@@ -44,6 +47,8 @@ class SampledPasses:
     Attributes:
         shard: The samples of the first pass.
     """
+
+    is_dropped = False
 
     def __init__(self, order: SamplerOrder, first_sample: int):
         self.shard = first_sample + order.first.samples
@@ -71,6 +76,7 @@ def passes_of(
         size: The config's batch size, which applies unless the `parts` differ in theirs.
         seed: The seed of the run.
     """
+    rows_by_size(shards, range(len(shards)))  # raises an error for an empty shard
     if loader is None or not loader.parts:
         return [ShuffledPasses(each, size, False, seed, w) for w, each in enumerate(shards)]
     passes: list[Passes] = []
@@ -78,13 +84,15 @@ def passes_of(
     keeps_sizes = loader.has_several_sizes
     for worker, (shard, part) in enumerate(zip(shards, loader.parts, strict=True)):
         own_size = part.batch_size if keeps_sizes else size
+        drop_last = part.drop_last and len(shard) >= (own_size or size)
         if part.sampler is None:
-            passes.append(ShuffledPasses(shard, own_size or size, part.drop_last, seed, worker))
+            passes.append(ShuffledPasses(shard, own_size or size, drop_last, seed, worker))
         else:
             left_out = {*range(len(part.data))} - {*(shard - first).tolist()}
-            options = own_size, part.drop_last, left_out, MAX_CACHED_SAMPLES // len(shards)
+            options = own_size, drop_last, left_out, MAX_CACHED_SAMPLES // len(shards)
             order = SamplerOrder(part.sampler, part.data, int(hash64(seed, worker)), *options)
             passes.append(SampledPasses(order, first))
+        passes[-1].is_dropped = part.drop_last and not drop_last
         first += len(part.data)
     return passes
 

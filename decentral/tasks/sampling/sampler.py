@@ -72,7 +72,7 @@ class Sampler:
                 samples=torch.stack([shards[workers[row]] for row in members]),
                 key=hash64(_STREAM, seed, torch.tensor([workers[row] for row in members])),
             )
-            for members in _rows_by_size(shards, workers).values()
+            for members in rows_by_size(shards, workers).values()
         ]
         # Drawing a block of steps takes hardly longer than drawing a single step.
         self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
@@ -159,7 +159,7 @@ class FullSampler(Sampler):
         self, shards: Sequence[Tensor] | Mapping[int, Tensor], seed: int, workers: Sequence[int]
     ):
         self._set_seeds(seed, workers, (0, 1))
-        _rows_by_size(shards, workers)  # raises an error for an empty shard
+        rows_by_size(shards, workers)  # raises an error for an empty shard
         self._sizes = [len(shards[worker]) for worker in workers]
         self.is_uneven = len({*self._sizes}) > 1
         self._indices = pad_sequence([shards[worker] for worker in workers], batch_first=True)
@@ -172,7 +172,7 @@ class FullSampler(Sampler):
         return self._sizes
 
 
-def _rows_by_size(
+def rows_by_size(
     shards: Sequence[Tensor] | Mapping[int, Tensor], workers: Sequence[int]
 ) -> dict[int, list[int]]:
     """Map each shard size to the positions in `workers` of the workers that have that size.

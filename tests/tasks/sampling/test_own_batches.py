@@ -232,6 +232,30 @@ def test_a_weighted_sampler_has_its_distribution_and_follows_the_seed():
     assert uses[0][:2] == pytest.approx([200, 600], abs=40)  # 3 standard deviations
 
 
+@pytest.mark.parametrize(("option", "uses"), [("local_epochs", 0), ("period", 2)])
+def test_a_worker_may_have_no_full_batch(option, uses):
+    loaders = [DataLoader(each, 5, shuffle=True, drop_last=True) for each in one_hot(2, 10)]
+    result, found = uses_of(loaders, steps=2, algorithm={"name": "local_sgd", option: 1})
+    assert found == [uses] * 2 + [1] * 10
+    assert "drop_last leaves no batch for worker 0" in result.summary["warnings"][0]
+
+
+def test_the_local_epochs_of_a_stored_config_can_be_changed():
+    first = decentral.run(fedavg_of(1, 1.0), checkpoint=None)
+    again = decentral.run(first.config, **{"algorithm.local_epochs": 4})
+    assert again.metrics.communication_rounds.iloc[-1] == 2
+
+
+def test_fedavg_races_against_a_method_with_a_period(tmp_path):
+    methods = {
+        name: {"algorithm": {"name": "local_sgd", name: 2}} for name in ("local_epochs", "period")
+    }
+    config = config_of(1, steps=8)
+    config["compare"] = {"methods": methods, "seeds": 1, "budget": {"seconds": 0.03}}
+    del config["algorithm"], config["checkpoint"]
+    assert [*decentral.compare(config, out=tmp_path).table.status] == ["done"] * 2
+
+
 def test_loaders_that_only_shuffle_draw_like_shards():
     sets = one_hot(5, 7)
     loaders = [DataLoader(each, 3, shuffle=True) for each in sets]
