@@ -538,7 +538,7 @@ def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
     # Faults and buckets need a driver. A GPU casts other operations, and draws other numbers.
     unset = dict.fromkeys(["faults", "over", "gradient.autocast", "dtype"])
     config = load(draw(seed, (workers,)), unset)
-    config = load(config, {"task.layer": None} if "dropout" in str(config) else {})
+    config = load(config, {"task.layer": "none"} if "dropout" in str(config) else {})
     if build(config).algorithm.rule.asynchronous:
         pytest.skip("not applicable: the result depends on timing")
     print(config.model_dump(exclude_defaults=True))

@@ -137,7 +137,9 @@ class Own(TensorDataset):
     pass
 
 
-@pytest.mark.parametrize(("lists", "content"), [(False, "420b6a3e6fadf36d"), (True, "8af386caecdfff15")])
+@pytest.mark.parametrize(
+    ("lists", "content"), [(False, "420b6a3e6fadf36d"), (True, "8af386caecdfff15")]
+)
 def test_a_task_keeps_its_hash_with_reader_processes_and_own_loaders(lists, content):
     loader = DataLoader(Own(*DATA), 2, num_workers=1)
     task = Task(torch.nn.Linear(2, 2), cross_entropy, [loader, loader] if lists else loader)

@@ -199,4 +199,8 @@ def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS, required=()):
         with suppress(decentral.UserError):
             if 4 <= build(load(config, {key: drawn})).config.steps <= 2 * STEPS:
                 config = override(config, {key: drawn})
+    if config.get("epochs") and (schedule := load(config).lr_schedule):
+        config = override(
+            config, {"lr_schedule.interval": schedule.options.get("interval", "step")}
+        )
     return config

@@ -224,9 +224,10 @@ def test_a_machine_that_lacks_something_stops_only_a_run_that_has_not_begun(has_
 
 
 def dying_task(workers, seed, folder: str, method: str):
-    """Worker 0 dies in a `method` of `ClusterWorker`, once the folder has the file `resumes`."""
+    """Worker 0 dies in a `method` of its worker, once the folder has the file `resumes`."""
     flags = Path(folder[1:])
-    function = getattr(ClusterWorker, method)
+    owner = saving if method == "load" else ClusterWorker
+    function = getattr(owner, method)
 
     @functools.wraps(function)
     def dying(worker, *arguments):
@@ -235,7 +236,7 @@ def dying_task(workers, seed, folder: str, method: str):
         return function(worker, *arguments)
 
     if torch.distributed.is_initialized() and (flags / "resumes").exists():
-        setattr(ClusterWorker, method, dying)
+        setattr(owner, method, dying)
     x = torch.randn(96, 3, generator=torch.Generator().manual_seed(0))
     return decentral.Task(torch.nn.Linear(3, 3), torch.nn.functional.mse_loss, (x, 3 * x))
 
