@@ -209,8 +209,10 @@ class ChunkedPasses:
         count = len(batch[0])
         if self._parallel is not None:
             passes = []
-            for start in range(0, count, self.size):
-                taken = slice(start, start + self.size)
+            # A selection of workers is divided evenly too, so that the threads end together.
+            size = self.size if rows is None else math.ceil(count / math.ceil(count / self.size))
+            for start in range(0, count, size):
+                taken = slice(start, start + size)
                 workers = start if rows is None else rows[taken]
                 passes.append(
                     functools.partial(self._one_pass, rows_of(batch, taken), mode, workers)
