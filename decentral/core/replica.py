@@ -112,6 +112,7 @@ class Replica:
         in_flight: Exchanges that end in a later step, under keys that the rule chooses.
             Checkpoints do not include them.
         buffers: The model's float buffers, [..., B].
+        passes: The forward and backward passes. Their `weights` are 0 for workers that rest.
         comm: The exchanges themselves, such as `mix`, `minimum` and `swap`, and the number of
             workers `n`: see core/comm.py. They do not weight workers by their samples.
         step: Number of the current step, starting at 0.

@@ -40,7 +40,7 @@ from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.tasks import Stream, Task, narrowed
 from decentral.tasks.build import build_task, split_data
-from decentral.tasks.sampling.own_batches import Passes, passes_of
+from decentral.tasks.own_batches import Passes, passes_of
 from decentral.tasks.task import loaders_of, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule

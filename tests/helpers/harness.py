@@ -44,6 +44,11 @@ class Quadratic:
         self.parameters.grad = self.value
         return self.losses(step)
 
+    def for_workers(self, rows, steps):
+        self.value[rows] = (self.a * (self.parameters - self.c))[rows]
+        self.parameters.grad = self.value
+        return self.losses(None)[rows]
+
     def losses(self, step):
         return 0.5 * (self.a * (self.parameters - self.c) ** 2).sum(-1)
 

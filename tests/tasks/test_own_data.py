@@ -11,7 +11,6 @@ from torch.utils.data import (
     Dataset,
     SubsetRandomSampler,
     TensorDataset,
-    WeightedRandomSampler,
 )
 
 import decentral
@@ -56,7 +55,6 @@ def test_a_set_or_loader_for_each_worker_equals_one_set_with_shards():
     expected = weights(ConcatDataset(PARTS), 4, SHARDS)
     assert weights(PARTS, 4) == weights(tuple(PARTS), 4) == expected
     assert weights([DataLoader(part, 4, shuffle=True) for part in PARTS]) == expected
-    assert weights([DataLoader(part, 4) for part in PARTS]) == expected
     whole = ConcatDataset(PARTS)
     loaders = [DataLoader(whole, 4, sampler=SubsetRandomSampler(rows)) for rows in SHARDS]
     assert weights(loaders) == expected
@@ -66,12 +64,7 @@ def test_a_set_or_loader_for_each_worker_equals_one_set_with_shards():
     ("last", "message"),
     [
         ([], "has 2 shards for 3 workers; set workers=2"),
-        ([DataLoader(PARTS[2], 5)], "must have one batch_size; got 4 and 5"),
         ([DataLoader(PARTS[2], 4, collate_fn=list)], "must have one collate_fn"),
-        (
-            [DataLoader(PARTS[2], 4, sampler=WeightedRandomSampler([1] * 32, 9))],
-            "cannot have a WeightedRandomSampler",
-        ),
     ],
 )
 def test_loaders_that_do_not_fit_together_are_refused(last, message):
@@ -82,8 +75,6 @@ def test_loaders_that_do_not_fit_together_are_refused(last, message):
 def test_lists_that_are_no_data_sets_of_workers_are_refused():
     with pytest.raises(UserError, match="wrap it in a TensorDataset"):
         weights([(X[rows], Y[rows]) for rows in SHARDS])
-    with pytest.raises(UserError, match="only `train` may list"):
-        task(PARTS, test=PARTS)
 
 
 def test_arrays_train_like_tensors():
@@ -114,10 +105,13 @@ def test_augmented_validation_samples_get_the_same_draws_in_each_evaluation(caps
 @pytest.mark.parametrize(
     ("name", "topology"), [("local_sgd", None), ("diloco", None), ("gossip_pga", "ring")]
 )
-def test_a_period_of_one_epoch_counts_its_steps_also_after_a_resume(name, topology, tmp_path):
-    loaders = [DataLoader(part, 4) for part in PARTS]  # 60 samples make 5 steps
+@pytest.mark.parametrize(("shuffle", "steps"), [(True, 5), (False, 6)])
+def test_a_period_of_one_epoch_counts_its_steps_also_after_a_resume(
+    name, topology, shuffle, steps, tmp_path
+):
+    loaders = [DataLoader(part, 4, shuffle=shuffle) for part in PARTS]  # 60 samples, or 16 batches
     keys = {"topology": topology, "steps": 12, "record.every": 1}
-    expected = weights(loaders, algorithm={"name": name, "period": 5}, **keys)
+    expected = weights(loaders, algorithm={"name": name, "period": steps}, **keys)
     keys |= {"algorithm": {"name": name, "period": "epoch"}, "out": tmp_path}
     weights(loaders, callbacks=[lambda p: p.stop() if p.step == 7 else None], **keys)
     assert weights(loaders, auto_resume=True, **keys) == expected

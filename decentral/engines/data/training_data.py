@@ -27,8 +27,8 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import split_data
 from decentral.tasks.data import as_labels
+from decentral.tasks.own_batches import OwnSampler, Passes
 from decentral.tasks.sampling.data_order import OrderSampler, QueueSampler, SampleQueue
-from decentral.tasks.sampling.own_batches import OwnSampler, Passes
 from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of
 

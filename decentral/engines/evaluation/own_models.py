@@ -48,7 +48,7 @@ def own_metrics(
     names = plan.names
     scoring_of = partial(Scoring, task, plan, task.test, before_batch=before_batch)
     shared = random_parts(length(task.test), count_test_parts(experiment))[0]
-    values = scoring_of(shared).of_models(model, x, buffers)
+    values = _of_distinct_models(scoring_of(shared), model, x, buffers)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if (own_test := experiment.evaluation_data.own_test_of(members)) is not None:
@@ -61,6 +61,16 @@ def own_metrics(
             values = torch.cat(results, dim=1)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     return metrics
+
+
+def _of_distinct_models(scoring: Scoring, model: FlatModel, x: Tensor, buffers: Tensor) -> Tensor:
+    """Evaluate consecutive equal models once: those of idle workers, or after a global average."""
+    differs = (x[1:] != x[:-1]).any(dim=1) | (buffers[1:] != buffers[:-1]).any(dim=1)
+    if differs.all():
+        return scoring.of_models(model, x, buffers)
+    is_first = torch.cat([differs.new_ones(1), differs])
+    values = scoring.of_models(model, x[is_first], buffers[is_first])
+    return values[:, is_first.cumsum(0).cpu() - 1]
 
 
 def count_test_parts(experiment: Experiment) -> int:
