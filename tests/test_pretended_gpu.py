@@ -51,6 +51,7 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport, TransportError
 from decentral.training.model import gradient_buckets
 from decentral.wrapper.comm_hook.exchanges import MachineExchanges
+from decentral.wrapper.peers import in_pieces
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
     end_processes,
@@ -345,6 +346,7 @@ def test_workers_on_gpus_average_tensors_in_host_memory():
     run_on_gpus(3, with_tensors_on_the_host)
 
 
+@mock.patch.object(in_pieces, "MIN_PIECE_BYTES", 64)
 def most_copies(rank):
     """The memory on the GPU in a global average, with AdamW: in copies of the model, by method."""
     seen = []
@@ -352,7 +354,7 @@ def most_copies(rank):
         gc.collect()
         before, peaks = held_bytes(), []
         model = nn.Linear(SIZE, 1, bias=False).cuda()
-        bare = torch.optim.AdamW(model.parameters())
+        bare = torch.optim.AdamW(model.parameters(), fused=True)  # without temporary tensors
         optimizer = decentral.wrap(model, bare, method, period=1)
         for _ in range(9):
             model.weight.grad = torch.full_like(model.weight, rank + 1.0)

@@ -179,6 +179,12 @@ class Replica:
         return self.buffers if self._options.average_buffers else self.buffers[..., :0]
 
     @property
+    def averages_elementwise(self) -> bool:
+        """Whether `average` does nothing but `mix_` on x and on the buffers."""
+        options = self._options
+        return self.anchor is None and not (options.outer or options.wire or options.averages)
+
+    @property
     def lr(self) -> float:
         """The learning rate of this step, gamma."""
         return float(self.local_optimizer.optimizer.param_groups[0]["lr"])
@@ -187,6 +193,12 @@ class Replica:
     def common_lr(self) -> float:
         """The learning rate for operations that all workers share, such as an outer step."""
         return self.lr if self.lr_of_all is None else self.lr_of_all
+
+    def remembered(self, name: str) -> Tensor:
+        """Return the tensor `state[name]`, which has the shape of x and starts as zeros."""
+        if name not in self.state:
+            self.state[name] = torch.zeros_like(self.x)
+        return self.state[name]
 
     def key(self) -> Tensor:
         """Return 64 random bits for each worker in this step, int64 [...]."""

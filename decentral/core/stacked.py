@@ -337,7 +337,7 @@ class StackedComm(Comm):
 
     def spread(self, x: Tensor) -> Tensor:
         """Repeat each worker's row of `x` once per neighbour: [n, M] -> [directed links, M]."""
-        return x[self._links[0]]
+        return x.index_select(0, self._links[0])
 
     def collect(self, messages: Tensor) -> Tensor:
         """Sum each worker's per-neighbour `messages`: [directed links, M] -> [n, M]."""
@@ -348,7 +348,7 @@ class StackedComm(Comm):
         """Exchange `messages`, one row per directed link: link (i, j) gets the row of (j, i)."""
         size = nbytes(messages) // max(1, len(messages))
         self.count_exchange("neighbours", step, size, nbytes(messages))
-        return messages[self._links[1]]
+        return messages.index_select(0, self._links[1])
 
     @cached_property
     def _links(self) -> tuple[Tensor, Tensor]:

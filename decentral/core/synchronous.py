@@ -156,7 +156,7 @@ class SynchronousReplica(Replica):
 
     def run_step(self, segment: Segment, step: int) -> None:
         """Run training step `step`, with the averaging and measurements that `segment` requests."""
-        self._prepare_step(segment, step)
+        self.prepare_step(segment, step)
         passes = self.passes
         is_last = step == segment.stop - 1
         if segment.measures_noise:
@@ -278,7 +278,7 @@ class SynchronousReplica(Replica):
         `segment` must consist of that single step. The step rule later picks up the pending average
         through `start_average`. The parameters may change in between.
         """
-        self._prepare_step(segment, segment.start)
+        self.prepare_step(segment, segment.start)
         self._sent = self.x.clone() if self._sent is None else self._sent.copy_(self.x)
         self._pending_average = self._start_average(self._sent)
 
@@ -378,7 +378,7 @@ class SynchronousReplica(Replica):
         if self.anchor is not None:
             self.anchor.copy_(self.x)
 
-    def _prepare_step(self, segment: Segment, step: int) -> None:
+    def prepare_step(self, segment: Segment, step: int) -> None:
         """Set the step number, and select who averages, who trains and what is measured in it."""
         self.step = step
         self.averaging = self.method.averaging_at(step, segment)

@@ -47,7 +47,7 @@ from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.tasks import length
 from decentral.tasks.task import WithLoss, model_and_loss
-from decentral.training.freed_memory import collect_finished_runs
+from decentral.training.freed_memory import collect_finished_runs, reusing_freed_memory
 from decentral.training.model.module_copies import with_one_dtype
 from decentral.utils.generators import forked_generators
 from decentral.utils.imports import without_garbage_collection
@@ -337,6 +337,9 @@ def _execute(
         quiet_fallbacks(),
         forked_generators(config.sim.device),
         closing(_start_engine(experiment, watcher, resumes=resumed is not None)) as engine,
+        reusing_freed_memory(engine.replica.x.nbytes)
+        if isinstance(engine, Simulator)
+        else nullcontext(),
     ):
         experiment = engine.experiment
         announce_evaluation(experiment)

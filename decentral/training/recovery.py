@@ -244,15 +244,15 @@ def forget_not_finite(replica: SynchronousReplica) -> None:
 
 def _state_tensors(replica: SynchronousReplica) -> list[Tensor]:
     """Return the per-worker float tensors, [..., *], of the step rule and the optimizer."""
-    states = [replica.state, *replica.optimizer.state.values()]
-    # Workers may have created their state in a different order.
-    state = [values[name] for values in states for name in sorted(values)]
-    tensors = [local(tensor) for tensor in state if isinstance(tensor, Tensor)]
-    return [
-        tensor
-        for tensor in tensors
-        if tensor.dim() >= replica.x.dim() and tensor.is_floating_point() and tensor.numel()
-    ]
+    is_shaped = isinstance(replica.optimizer, ShapedOptimizer)  # it copies its scalars itself
+    tensors = []
+    for parameter, values in (replica.x, replica.state), *replica.optimizer.state.items():
+        is_scalar = isinstance(parameter, Tensor) and not parameter.dim()  # in a user's loop
+        dims = 0 if is_scalar and not is_shaped else replica.x.dim()
+        # Workers may have created their state in a different order.
+        state = [values[name] for name in sorted(values)]
+        tensors += [local(t) for t in state if isinstance(t, Tensor) and t.dim() >= dims]
+    return [tensor for tensor in tensors if tensor.is_floating_point() and tensor.numel()]
 
 
 def blank_state(replica: SynchronousReplica) -> dict[str, Any]:

@@ -37,7 +37,7 @@ class DecentLaM(StepRule):
     def step(self, replica: Replica) -> None:
         """Take a local step, average, and apply a momentum that includes past averaging."""
         before, lr = replica.x.clone(), replica.lr
-        momentum = replica.state.setdefault("momentum", torch.zeros_like(before))
+        momentum = replica.remembered("momentum")
         replica.local_step()
         replica.average()
         replica.x.sub_(momentum, alpha=self.beta * lr)

@@ -1,7 +1,5 @@
 """EXTRA: combine-then-adapt gossip with a correction that removes its bias."""
 
-import torch
-
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
 from decentral.core.segment import Averaging
@@ -33,9 +31,7 @@ class Extra(StepRule):
     def step(self, replica: Replica) -> None:
         """Average while computing the gradient, then step and add a bias correction."""
         x = replica.x
-        if not replica.state:
-            replica.state["correction"] = torch.zeros_like(x)
-        correction, before = replica.state["correction"], x.clone()
+        correction, before = replica.remembered("correction"), x.clone()
         finish_average = replica.start_average()
         local_step = replica.start_local_step()
         finish_average()

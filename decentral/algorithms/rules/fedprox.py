@@ -33,7 +33,7 @@ class FedProx(StepRule):
     def step(self, replica: Replica) -> None:
         """Take a local step with a pull towards the last global average, then average if due."""
         last_average = replica.state["last_average"]
-        replica.local_step(self.mu * (replica.x - last_average))
+        replica.local_step((replica.x - last_average).mul_(self.mu))
         replica.average()
         if replica.averaging is Averaging.EVERYONE:
             last_average.copy_(replica.x)

@@ -39,14 +39,14 @@ class GlobalUpdateTracking(StepRule):
     def step(self, replica: Replica) -> None:
         """Step along the corrected gradient, average the models, and update the correction."""
         x, lr = replica.x.clone(), replica.lr
-        r = replica.state.setdefault("correction", torch.zeros_like(x))
+        r = replica.remembered("correction")
         g = replica.gradient()
         replica.descend(g + r)
         replica.average()
         if replica.averaging.is_exact:
             r.zero_()
         elif lr > 0:
-            moved = (x - replica.x) / lr
+            moved = x.sub_(replica.x).div_(lr)
             torch.sub(moved, g, out=r).mul_(self.mu)
 
 
@@ -94,8 +94,8 @@ class QuasiGlobalUpdateTracking(StepRule):
     def step(self, replica: Replica) -> None:
         """Step along the corrected gradient, average, and update the correction with momentum."""
         x, lr = replica.x.clone(), replica.lr
-        r = replica.state.setdefault("correction", torch.zeros_like(x))
-        a = replica.state.setdefault("averaging", torch.zeros_like(x))
+        r = replica.remembered("correction")
+        a = replica.remembered("averaging")
         g = replica.gradient()
         d = g + r
         replica.descend(d)
@@ -104,6 +104,7 @@ class QuasiGlobalUpdateTracking(StepRule):
             torch.sub(d, a, out=r).mul_(self.beta)
             a.zero_()
         elif lr > 0:
-            m = (x - replica.x) / lr
-            r.copy_(self.beta * (d - a) + self.mu * (m - g - self.beta * a))
+            m = x.sub_(replica.x).div_(lr)
+            torch.sub(m, g, out=r).mul_(self.mu)
+            r.add_(d, alpha=self.beta).sub_(a, alpha=self.beta * (1 + self.mu))
             torch.sub(d, m, out=a)

@@ -27,7 +27,7 @@ class GradientTracking(StepRule):
         state = replica.state
         gradient = replica.gradient()
         if state:
-            tracker = state["mixed_tracker"] + gradient - state["gradient"]
+            tracker = state["mixed_tracker"].add_(gradient).sub_(state["gradient"])
         else:
             tracker = gradient.clone()
         replica.descend(tracker)

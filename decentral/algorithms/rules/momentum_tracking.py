@@ -1,7 +1,5 @@
 """Momentum tracking: each worker follows an estimate of the mean momentum of all workers."""
 
-import torch
-
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
 
@@ -31,9 +29,8 @@ class MomentumTracking(StepRule):
 
     def step(self, replica: Replica) -> None:
         """Average the models, and step along an estimate of the mean momentum of all workers."""
-        state = replica.state
-        u = state.setdefault("momentum", torch.zeros_like(replica.x))
-        c = state.setdefault("correction", torch.zeros_like(replica.x))
+        u = replica.remembered("momentum")
+        c = replica.remembered("correction")
         u.mul_(self.beta).add_(replica.gradient())
         c -= u
         direction = -c

@@ -67,8 +67,10 @@ class PrimalAveraging(StepRule):
         """
         x, state, lr = replica.x, replica.state, replica.lr
         number = replica.step + 1
-        y = state.setdefault("fast_model", x.clone())
-        u = state.setdefault("momentum", torch.zeros_like(x))
+        if "fast_model" not in state:
+            state["fast_model"] = x.clone()
+        y = state["fast_model"]
+        u = replica.remembered("momentum")
         a = _interpolate(*self.a, number / self.steps)
         b = _interpolate(*self.b, number / self.b_steps)
         if self.pause is not None and number % self.pause == 0:
@@ -80,13 +82,13 @@ class PrimalAveraging(StepRule):
         x.lerp_(y, b)  # z
         g = replica.gradient()
         x.copy_(y)
-        replica.descend(self.beta * u + g)
+        replica.descend(g.add(u, alpha=self.beta))
         y.copy_(x)
         averages_x = self.pause is None or replica.averaging.is_exact
         with replica.averaging_buffers(Averaging.NOBODY if averages_x else None):
             replica.mix_(y)
         if lr > 0 and not replica.averaging.is_exact:
-            u.mul_(self.mu).add_((before - y) / lr, alpha=1 - self.mu)
+            u.lerp_(before.sub_(y).div_(lr), 1 - self.mu)
         torch.lerp(slow, y, a, out=x)
         if averages_x:
             replica.average()

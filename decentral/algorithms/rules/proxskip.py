@@ -1,6 +1,6 @@
 """ProxSkip, also called Scaffnew: control variates, and global averages at random steps."""
 
-from decentral.algorithms.rules.scaffold import average_and_correct, correction_of
+from decentral.algorithms.rules.scaffold import average_and_correct
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
 from decentral.core.segment import Averaging
@@ -36,6 +36,6 @@ class ProxSkip(StepRule):
 
     def step(self, replica: Replica) -> None:
         """Step with a drift-corrected gradient. At a global average, update the correction."""
-        replica.local_step(correction_of(replica))
+        replica.local_step(replica.remembered("correction"))
         if replica.averaging is Averaging.EVERYONE:
             average_and_correct(replica, replica.x.new_tensor(replica.lr / self.probability))

@@ -1,7 +1,5 @@
 """QG-DSGDm: gossip whose momentum comes from the change of the averaged model."""
 
-import torch
-
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
 
@@ -34,8 +32,8 @@ class QuasiGlobalMomentum(StepRule):
     def step(self, replica: Replica) -> None:
         """Step with momentum, average, and update the momentum from the model's total change."""
         before, lr = replica.x.clone(), replica.lr
-        momentum = replica.state.setdefault("momentum", torch.zeros_like(before))
-        replica.descend(self.beta * momentum + replica.gradient())
+        momentum = replica.remembered("momentum")
+        replica.descend(replica.gradient().add(momentum, alpha=self.beta))
         replica.average()
         if lr > 0 and not replica.averaging.is_exact:
-            momentum.mul_(self.mu).add_((before - replica.x) / lr, alpha=1 - self.mu)
+            momentum.lerp_(before.sub_(replica.x).div_(lr), 1 - self.mu)

@@ -43,10 +43,10 @@ class Relay(StepRule):
         local = torch.cat([x.to(dtype), torch.ones_like(x[..., :1], dtype=dtype)], dim=-1)
         if "heard" not in state:
             state["heard"] = torch.zeros_like(comm.spread(local))
-        local_sum = local + comm.collect(state["heard"])
+        local += comm.collect(state["heard"])
         with replica.averaging_buffers():
-            received = comm.swap(comm.spread(local_sum) - state["heard"], replica.step)
+            received = comm.swap(comm.spread(local) - state["heard"], replica.step)
         total, count = comm.collect(received).tensor_split([x.shape[-1]], dim=-1)
         n = comm.n
-        x.copy_(((n - count) * x + total) / n)
+        torch.div(total.addcmul_(n - count, x), n, out=x)
         state["heard"] = received

@@ -66,7 +66,7 @@ class Scaffold(StepRule):
     def step(self, replica: Replica) -> None:
         """Step with a drift-corrected gradient. At a global average, update the correction."""
         lr_sum = replica.state["lr_sum"]
-        replica.local_step(correction_of(replica))
+        replica.local_step(replica.remembered("correction"))
         trains = replica.passes.weights  # 0 while a worker rests after its local epochs
         lr_sum += (
             replica.lr if trains is None else replica.lr * (trains > 0).unsqueeze(-1).to(lr_sum)
@@ -90,10 +90,8 @@ def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tenso
     `lr_sum` is the sum of the round's learning rates. `is_drawn`, bool [..., 1], marks the workers
     that have trained in the round.
     """
-    x, state, correction = replica.x, replica.state, correction_of(replica)
-    if "control" not in state:
-        state["control"] = torch.zeros_like(x)
-    control, last_average = state["control"], state["last_average"]
+    x, correction = replica.x, replica.remembered("correction")
+    control, last_average = replica.remembered("control"), replica.state["last_average"]
     mean_gradient = (last_average - x) / lr_sum - correction
     control.copy_(torch.where(is_drawn & (lr_sum > 0), mean_gradient, control))
     # One message for both means. The last number gives the drawn workers' share of the weights.
@@ -107,16 +105,6 @@ def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tenso
     torch.sub(mean_control, control, out=correction)
 
 
-def correction_of(replica: Replica) -> Tensor:
-    """Return the correction that SCAFFOLD adds to the gradient, [..., D], initially zero.
-
-    It is reset to zero when workers leave or join.
-    """
-    if "correction" not in replica.state:
-        replica.state["correction"] = torch.zeros_like(replica.x)
-    return replica.state["correction"]
-
-
 def average_and_correct(replica: Replica, reach: Tensor) -> None:
     """Average the models of all workers, and update SCAFFOLD's correction c.
 
@@ -124,7 +112,7 @@ def average_and_correct(replica: Replica, reach: Tensor) -> None:
 
     `reach` is the sum of the round's learning rates. Where it is 0, c is unchanged.
     """
-    x, correction = replica.x, correction_of(replica)
+    x, correction = replica.x, replica.remembered("correction")
     uncorrected = torch.addcmul(x, reach, correction).to(x.dtype)
     mean = uncorrected.clone()
     with replica.averaging_buffers():

@@ -24,6 +24,7 @@ from decentral.core.averaging.codec_state import CodecState
 from decentral.network.codecs.chunks import Chunk
 from decentral.network.codecs.encoding import Codec, Encoding
 from decentral.network.codecs.quantization import Quantizer
+from decentral.network.codecs.quantization_kernels import next_error, with_error
 
 # beta. Local steps that reach an optimum undo the last error themselves. Adding all of it again
 # would then make the errors grow.
@@ -76,11 +77,12 @@ def _encode(errors: CodecState, stage: str, chunk: Codec, values: Tensor) -> Ten
     if error is None or error.numel() != groups.numel():
         error = torch.zeros_like(groups, dtype=DTYPE)
     error = error.view_as(groups)
-    is_used = groups.any(dim=-1, keepdim=True)
-    groups = error.float().mul_(is_used * SHARE).add_(groups)
+    is_used = (groups.amax(-1, keepdim=True) != 0) | (groups.amin(-1, keepdim=True) != 0)
+    share = is_used * SHARE
+    groups = with_error(groups, error, share)
     message = chunk.encode(groups.view(values.shape))
-    lost = chunk.decode(message).view_as(groups).neg_().add_(groups).to(DTYPE)
-    lost = lost.nan_to_num_(0.0, 0.0, 0.0).where(is_used, error)
+    lost = next_error(groups, chunk.decode(message).view_as(groups), error, share)
+    lost.nan_to_num_(0.0, 0.0, 0.0)  # the compiler makes this ten times slower
     # An axis after that of the workers, so that no error has the shape of the model.
     errors.tensors[name] = lost.view(*values.shape, 1)
     errors.used.add(name)

@@ -143,7 +143,7 @@ def compile_codec(
         bits: Bits for each number.
         device: The device of the tensors to encode.
         contracting: Whether to compile for `unbiased=False` too.
-        pairs: Whether to compile `decode_mean` for two messages instead of `decode`.
+        pairs: Whether to compile `decode_mean` for two messages too.
     """
     # Dimensions of equal size in this example would have to be equal in all later calls.
     example = torch.ones(4099, 5 * BLOCK_SIZES[0], dtype=torch.float32, device=device)
@@ -152,7 +152,12 @@ def compile_codec(
             for unbiased in (True, False) if contracting else (True,):
                 codec = Quantizer(bits, example.shape[1], BLOCK_SIZES[0], unbiased)
                 records = codec.encode(example)
-                codec.decode_mean(*[records.clone() for _ in range(2 if pairs else 1)])
+                codec.decode(records)
+                if pairs:
+                    codec.decode_mean(records, records.clone())
+            if has_feedback(bits):
+                error, share = example.bfloat16(), example[:, :1].clone()
+                kernels.next_error(example, kernels.with_error(example, error, share), error, share)
     except Exception as error:  # the type depends on what is missing, and on torch's version
         warn(
             f"{NOT_COMPILED}. It requires a C++ compiler, or Triton on a GPU. The error was: %s",

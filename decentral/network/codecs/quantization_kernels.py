@@ -78,6 +78,18 @@ def decode_mean(sign_table: Tensor, table: Tensor, bits: int, *messages: Tensor)
     return slices[0] if len(slices) == 1 else torch.cat(slices, 2)
 
 
+@Compilable
+def with_error(x: Tensor, error: Tensor, share: Tensor) -> Tensor:
+    """Return the groups `x`, [G, size], plus a `share`, [G, 1], of their last `error`."""
+    return error.float().mul_(share).add_(x)
+
+
+@Compilable
+def next_error(x: Tensor, decoded: Tensor, error: Tensor, share: Tensor) -> Tensor:
+    """Return what `decoded` has lost of `x`. A group of zeros has no `share`, and keeps `error`."""
+    return (x - decoded).to(error.dtype).addcmul_(error, (share == 0).to(error.dtype))
+
+
 def _rotate(x: Tensor, matrix: Tensor, bits: int) -> list[Tensor]:
     """Return the slices of `x @ matrix`, for the `encoding_matrix`."""
     if _uses_slices(matrix) and bits == 2:  # one slice for each of the four places in a byte

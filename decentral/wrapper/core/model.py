@@ -109,9 +109,21 @@ class UserModel:
         trained = {id(p) for group in groups for p in group["params"] if p.requires_grad}
         return trained != self._averaged_ids or any(p.requires_grad for p in self._excluded)
 
+    @torch.inference_mode(False)
+    def free(self) -> None:
+        """Release the memory of `parameters`. It keeps its shape, and is NaN until `gather`."""
+        self.parameters.data = self.parameters.new_full((), math.nan).expand_as(self.parameters)
+
+    @torch.inference_mode(False)
+    def allocate(self) -> None:
+        """Give `parameters` memory again after `free`, with undefined values."""
+        if not self.parameters.is_contiguous():
+            self.parameters.data = self._shards.empty()
+
     def gather(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the model's parameters and/or buffers into the flat tensors."""
         if parameters:
+            self.allocate()
             self._shards.collect(self._parameters, self.parameters)
         if buffers:
             self._buffer_shards.collect(self.buffer_tensors(), self.buffers)
@@ -119,7 +131,7 @@ class UserModel:
     def scatter(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the flat parameters and/or buffers back into the model."""
         if parameters:
-            self._reshard()
+            self.reshard()
             self._shards.distribute(self.parameters, self._parameters)
         if buffers:
             self._buffer_shards.distribute(self.buffers, self.buffer_tensors())
@@ -216,7 +228,7 @@ class UserModel:
         """Raise AssertionError: only gradient-free methods call this, and `wrap` rejects them."""
         raise AssertionError("wrap refuses methods without gradients")
 
-    def _reshard(self) -> None:
+    def reshard(self) -> None:
         """Free FSDP's unsharded parameters, so that the next forward pass gathers new values."""
         for module in self._sharded:
             module.reshard()

@@ -174,6 +174,7 @@ class MethodState:
             model.average_only(saved)
             self.renew_replica(comm)
         progress, numbers, states = restore_dtypes([of_method[p] for p in model.named.values()])
+        model.gather()  # a state that has no anchor starts from these weights
         if progress is None or not has_begun(progress):
             self.replica.reset_state()
             return False
@@ -187,7 +188,6 @@ class MethodState:
         moved = (workers, number) != (comm.n, comm.rank)
         if self.pace is not None:
             self.pace.load(numbers, is_own=not moved)
-        model.gather()  # a state that has no anchor for clipping starts from these weights
         load([{}] if moved and rule.keeps.starts_anew else states, self.replica, model)
         self.replaced.found.fill_("replaced" in numbers)
         if numbers.get("settings") != self._settings:  # a stored message would be misread

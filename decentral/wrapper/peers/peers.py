@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.parallel import Parallel
+from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.core.comm import all_finite
 from decentral.core.measurements import squared_distance
 from decentral.core.method import adapt_to_consensus, next_segment
@@ -34,6 +35,7 @@ from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.gradient_sync import GradientSync
+from decentral.wrapper.peers.in_pieces import average_in_pieces, has_pieces
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 from decentral.wrapper.peers.pruned_weights import PrunedWeights
@@ -62,6 +64,7 @@ class Peers(Strategy):
         self.algorithm = algorithm
         self.comm = comm
         self._topology = topology
+        self._has_plain_step = getattr(type(algorithm.rule), "step", None) is AdaptThenCombine.step
         self.method = MethodState(model, optimizers, algorithm, comm, **options)
         self.position = self.method.position
         self._started_segment: Segment | None = None  # the next step, if its averaging is in flight
@@ -296,14 +299,10 @@ class Peers(Strategy):
             self.gradients.before_step(compares=is_first)
         if type(replica.rule_at(step)).step is Parallel.step and not skips:
             self._step_with_mean_gradient(step)
-        elif not exchanges:  # without a copy of the model
-            with replica.following_recipe(step):
-                if not skips:
-                    self.optimizers.step_model()
+        elif not exchanges:
+            self._step_without_copy(step, skips)
         else:
-            # The local step gathers the parameters itself, unless this worker skips it.
-            self.model.gather(parameters=skips or not rule.plain_average)
-            self._exchange(segment)
+            self._exchange(segment, skips)
             self.optimizers.average_remembered(replica.mix_)
         if replica.ends_warmup(step):
             self.model.free_gradient()
@@ -323,8 +322,29 @@ class Peers(Strategy):
             send = partial(replica.overlap.send, replica.models(), self.steps)
             self._deferred.defer(self.comm, send)
 
-    def _exchange(self, segment: Segment) -> None:
-        """Take a step with an exchange on the flat copy, and write the result into the model."""
+    def _step_without_copy(self, step: int, skips: bool) -> None:
+        """Take the local step on the model itself, unless this worker `skips` it."""
+        self._free_copy()
+        with self.replica.following_recipe(step):
+            if not skips:
+                self.optimizers.step_model()
+
+    def _free_copy(self) -> None:
+        """Release the flat copy of the model, if the method reads it only within an exchange."""
+        if self._has_plain_step and self.replica.overlap is None:
+            self.model.free()
+
+    def _exchange(self, segment: Segment, skips: bool) -> None:
+        """Take a step with an exchange, and write the result into the model."""
+        is_near = not self.comm.transport.is_distant
+        if self._has_plain_step and is_near and has_pieces(self.replica, self.model, segment):
+            self._step_without_copy(segment.start, skips)
+            if average_in_pieces(self.replica, self.model, segment):
+                return
+            segment, skips = replace(segment, pace=(0.0,)), True
+        self.model.allocate()
+        # The local step gathers the parameters itself, unless this worker skips it.
+        self.model.gather(parameters=skips or not self.algorithm.rule.plain_average)
         if segment.informs_schedule:
             report = self.replica.run_steps(segment)
             if report.moved is not None:
@@ -335,6 +355,7 @@ class Peers(Strategy):
             self._find_pruned()
         with self._pruned.kept():
             self.model.scatter()
+        self._free_copy()
 
     def _step_with_mean_gradient(self, step: int) -> None:
         """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""
@@ -531,6 +552,7 @@ class Peers(Strategy):
     @torch.no_grad()
     def set_model(self, copies: Sequence[Tensor]) -> None:
         """Write the result of `copy_model` or `mean_model` into the model."""
+        self.model.allocate()
         copy_tensors(copies, self.model.flat)
         self.model.scatter()
 

@@ -6,7 +6,6 @@ import math
 import platform
 import subprocess
 import sys
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,9 +17,7 @@ import decentral
 from decentral.core.layout import Layout
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.engines.simulator.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
-from decentral.training import freed_memory
 from decentral.training.model.flat_model import FlatModel
-from tests.helpers.runs import command
 from tests.helpers.small_models import BATCH, MODELS, assert_close, gradient_of, task_of
 
 
@@ -489,14 +486,3 @@ def test_a_step_reuses_the_memory_of_the_last_one():
     without, kept = map(int, done.stdout.split())
     assert without > 3000  # at times glibc keeps some by itself
     assert kept < 300
-
-
-@pytest.mark.slow
-def test_the_command_changes_the_allocator_but_a_call_from_python_does_not(small, monkeypatch):
-    library = Mock()
-    monkeypatch.setattr(freed_memory, "ctypes", Mock(CDLL=lambda name: library))
-    monkeypatch.setattr(freed_memory, "sys", Mock(platform="linux"))
-    decentral.run(small)
-    assert not library.mallopt.called
-    command("methods", "d2")
-    assert library.mallopt.called

@@ -28,6 +28,7 @@ from decentral.network.codecs.quantization import Bits, Quantizer, has_feedback
 from decentral.topology.timing.clock import Clock
 from decentral.topology.timing.links import bytes_per_second
 from decentral.topology.timing.step_times import mean_step_s
+from decentral.wrapper.peers.in_pieces import PIECES
 
 
 @dataclass(frozen=True)
@@ -164,5 +165,7 @@ def model_copies(candidate: Candidate) -> float:
         return 4
     algorithm = PRESETS[candidate.method](**candidate.options)
     remembered = len(algorithm.rule.keeps.remembers) + 2 * (algorithm.outer is not None)
+    if algorithm.rule.plain_average and not (remembered or algorithm.bits or algorithm.overlap):
+        return 4 + 2 / PIECES  # one piece to send, and one to receive
     # `decentral.wrap` keeps a flat copy of the parameters, and a copy of the fragment in flight.
     return 4 + 1 + remembered + 1 / candidate.fragments
