@@ -28,6 +28,7 @@ class StackedLayers(TorchFunctionMode):
     - A linear layer computes (W X' + b)' instead of X W' + b. The gradient of W then has the memory
       layout of W. Otherwise it is transposed, and copying it takes longer than computing it.
     - A matrix times a vector is computed as (w' X')', which is up to four times as fast on a CPU.
+    - A convolution whose channels do not fill a CPU's registers runs in channels-last layout.
     - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer elements.
     - The softmax of a cross entropy with few classes is vectorized over samples, not classes.
 
@@ -54,19 +55,17 @@ class StackedLayers(TorchFunctionMode):
     ) -> Any:
         """Call `func`, or an equivalent that is faster or more correct under vmap.
 
-        This affects linear layers, matrix-vector products, cross entropy, max pooling, views,
-        embeddings and recurrent layers.
+        This affects linear layers, convolutions, matrix-vector products, cross entropy, max
+        pooling, views, embeddings and recurrent layers.
         """
         options = kwargs or {}
         if func == SET_REQUIRES_GRAD:  # vmap would ignore it, unlike `requires_grad_`
             raise RuntimeError("a stacked pass cannot freeze a parameter")
         rectified, self._rectified = self._rectified, None  # a later function may overwrite it
         if func is nn.functional.linear and not options and args[0].dim() == 2:
-            x, weight, *bias = args
-            result = torch.mm(weight, x.T)
-            if bias and bias[0] is not None:
-                result = result + bias[0].unsqueeze(1)
-            return result.T
+            return _linear(*args)
+        if func is torch.conv2d and len(args) > 1 and _has_odd_channels(args[1]):
+            return func(args[0], _channels_last(args[1]), *args[2:], **options)
         if func in PRODUCTS and not options and _is_matrix_and_vector(*args):
             matrix, vector = args
             return torch.mm(vector.unsqueeze(0), matrix.T).squeeze(0)
@@ -104,6 +103,11 @@ class StackedLayers(TorchFunctionMode):
         if func in CELLS and is_stackable(func, *args):
             return recurrent(CELLS[func], *args)
         return func(*args, **options)
+
+
+def _linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    result = torch.mm(weight, x.T)
+    return (result if bias is None else result + bias.unsqueeze(1)).T
 
 
 def _embedding(
@@ -147,5 +151,16 @@ def _max_pool2d(x: Tensor, *window: Any, **options: Any) -> Tensor:
     The caller should apply a ReLU or a threshold to the result, so that its gradient is
     channels-last too. Otherwise the backward pass of the pooling takes five times as long.
     """
-    channels_last = x.movedim(1, -1).contiguous().movedim(-1, 1)
-    return nn.functional.max_pool2d(channels_last, *window, **options)
+    return nn.functional.max_pool2d(_channels_last(x), *window, **options)
+
+
+def _has_odd_channels(weight: Tensor) -> bool:
+    """Return whether a grouped convolution with `weight` lacks oneDNN's kernel for blocks of 8."""
+    outputs, inputs = weight.shape[:2]
+    is_odd = outputs % 8 or (inputs % 8 and inputs > MIN_CHANNELS_LAST)
+    return bool(is_odd) and weight.is_cpu and weight.dtype == torch.float32
+
+
+def _channels_last(x: Tensor) -> Tensor:
+    """Copy `x` to channels-last layout. vmap does not support `memory_format`."""
+    return x.movedim(1, -1).contiguous().movedim(-1, 1)
