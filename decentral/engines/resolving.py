@@ -34,13 +34,13 @@ from decentral.config.user_code import check_flags
 from decentral.core.comm import accumulation_dtype
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
+from decentral.engines.data.own_batches import Passes, passes_of
 from decentral.engines.data.training_data import Split
 from decentral.errors import UserError
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.tasks import Stream, Task, narrowed
 from decentral.tasks.build import build_task, split_data
-from decentral.tasks.own_batches import Passes, passes_of
 from decentral.tasks.task import loaders_of, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule

@@ -235,7 +235,7 @@ REFUSED = {
     "cannot be combined with steps": {"steps": 3, "epochs": 2},
     "length of an epoch is unknown": {
         "algorithm": {"name": "local_sgd", "period": 2},
-        "participation": 0.5,
+        "pace": "by_speed",
     },
     "has no metric 'f1'": BEST | {"record.metric_for_best_model": "f1"},
     "which direction": BEST | {"record.metric_for_best_model": "spread"},

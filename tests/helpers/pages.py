@@ -157,7 +157,7 @@ def run_block(block: Block, names: dict[str, Any]) -> None:
 def run_command(arguments: list[str]) -> None:
     """The command line, in this process. Runs are short and in the simulator."""
     if arguments[0] == "run" and "--resume" not in arguments:
-        arguments = [*arguments, "engine=sim", "steps=20"]
+        arguments = [*arguments, "engine=sim", "epochs=null", "steps=20"]
         if "--out" not in arguments:  # two runs of one second would have one name
             arguments += ["--out", f"runs/{len(list(Path('runs').glob('*')))}-of-the-page"]
     if arguments[0] == "compare":

@@ -1,11 +1,13 @@
 """A large model is averaged in pieces, with the results of a whole average and without its copy."""
 
 import math
+from itertools import count
 from unittest import mock
 
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import parameters_to_vector
 
 import decentral
 from decentral.wrapper.peers import in_pieces
@@ -88,3 +90,29 @@ def copies_of_the_model(rank):
 def test_local_sgd_and_gossip_on_a_ring_need_at_most_half_a_model():
     for copies in run_on_ranks(3, copies_of_the_model):
         assert max(copies) <= 0.5
+
+
+def with_a_failure_in_the_third_piece(rank):
+    torch.manual_seed(0)
+    model = nn.Linear(63, 2).double()  # 16 pieces of 8 values
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 1), "local_sgd", period=2)
+    start = parameters_to_vector(model.parameters()).detach()
+    replica = optimizer.strategy.replica
+    mix_, calls = replica.mix_, count(1)
+
+    def failing(piece):
+        if next(calls) == 3:
+            replica.comm.leave(replica.step)
+        mix_(piece)
+
+    with pieces_of(8), mock.patch.object(replica, "mix_", failing):
+        for _ in range(2):
+            for parameter in model.parameters():
+                parameter.grad = torch.full_like(parameter, rank + 1)
+            optimizer.step()
+    return (start - parameters_to_vector(model.parameters())).tolist()
+
+
+def test_after_a_failed_exchange_each_value_is_the_average_or_the_workers_own():
+    for rank, change in enumerate(run_on_ranks(2, with_a_failure_in_the_third_piece)):
+        assert change == pytest.approx([3] * 16 + [2 * (rank + 1)] * 112)

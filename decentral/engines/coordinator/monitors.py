@@ -52,11 +52,12 @@ class Monitors(Monitor):
         if config.task.sampling == "full":
             sizes = np.array([*map(len, self._experiment.data.shards_of(members).values())])
         taken = np.full(len(members), len(steps))
+        none = np.zeros_like(taken)  # a repeated average has no steps
         if segment.pace is not None:
             pace = [segment.pace[worker] for worker in members]
-            taken = sum(trains(pace, step) for step in steps)
+            taken = sum((trains(pace, step) for step in steps), none)
         elif (participation := self._experiment.participation) is not None:
-            taken = sum(participation.trains(step, members) for step in steps)
+            taken = sum((participation.trains(step, members) for step in steps), none)
             self._is_resting = not participation.trains(report.stop - 1, members).any()
         if config.local_epochs and not taken.any():
             return

@@ -15,6 +15,7 @@ from decentral.config.schema import Config
 from decentral.core.data_order import DataOrder
 from decentral.core.pace import steps_taken
 from decentral.engines.data.batch_size import processes_of
+from decentral.engines.data.own_batches import OwnSampler, Passes
 from decentral.tasks import (
     Data,
     FullSampler,
@@ -27,7 +28,6 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import split_data
 from decentral.tasks.data import as_labels
-from decentral.tasks.own_batches import OwnSampler, Passes
 from decentral.tasks.sampling.data_order import OrderSampler, QueueSampler, SampleQueue
 from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of

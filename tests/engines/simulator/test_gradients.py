@@ -69,6 +69,17 @@ def test_a_linear_layer_may_share_its_weight_and_not_its_bias():
     torch.testing.assert_close(output, x @ weight.T + bias.unsqueeze(1))
 
 
+@pytest.mark.parametrize(("inputs", "outputs", "groups"), [(3, 6, 1), (6, 16, 2), (8, 8, 1)])
+def test_a_stacked_convolution_is_torchs(inputs, outputs, groups):
+    images = torch.randn(2, inputs, 7, 9)
+
+    def forward(weight):
+        return nn.functional.conv2d(images, weight, padding=1, groups=groups).view(2, -1)
+
+    expected, own = ends(forward, torch.randn(3, outputs, inputs // groups, 3, 2).requires_grad_())
+    torch.testing.assert_close(own, expected, rtol=1e-4, atol=0.05)  # gradients are about 10,000
+
+
 POOLS = {
     "windows apart": {"kernel_size": 2},
     "overlapping": {"kernel_size": 3, "stride": 2, "padding": 1},

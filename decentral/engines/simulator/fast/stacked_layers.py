@@ -64,7 +64,7 @@ class StackedLayers(TorchFunctionMode):
         rectified, self._rectified = self._rectified, None  # a later function may overwrite it
         if func is nn.functional.linear and not options and args[0].dim() == 2:
             return _linear(*args)
-        if func is torch.conv2d and len(args) > 1 and _has_odd_channels(args[1]):
+        if func is torch.conv2d and args[1:] and _has_odd_channels(args[1]):
             return func(args[0], _channels_last(args[1]), *args[2:], **options)
         if func in PRODUCTS and not options and _is_matrix_and_vector(*args):
             matrix, vector = args
