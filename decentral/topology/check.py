@@ -135,7 +135,7 @@ def _worst_sum(topology: Topology, axis: int) -> tuple[int, int, float]:
     """
     sums = np.array([W.sum(axis=axis) for W in topology.matrices])
     step, worst = divmod(int(np.argmax(np.abs(sums - 1))), sums.shape[1])
-    return int(step), int(worst), float(sums[step, worst])
+    return step, worst, float(sums[step, worst])
 
 
 def _is_symmetric(W: csr_array) -> bool:

@@ -90,8 +90,10 @@ def describe(
         "parameters": parameters,
         "latency_ms": latency_ms,
         "bandwidth_gbps": bandwidth_gbps,
+        "period": period,
+        "step_cost_s": cost,
+        "tcp_limited": tcp_limited,
     }
-    metrics |= {"period": period, "step_cost_s": cost, "tcp_limited": tcp_limited}
     if not doubly:
         theory = "spectral_gap effective_neighbours c_beta d_beta transient_steps transient_s"
         return metrics | dict.fromkeys(theory.split())

@@ -8,6 +8,7 @@ import numpy as np
 
 from decentral.core.topology import Topology
 from decentral.errors import UserError
+from decentral.topology.facts import union_of
 
 ON_A_CIRCLE = {
     *("ring", "complete", "exponential", "one_peer_exponential", "small_world"),
@@ -49,7 +50,7 @@ def place(
     )
     # Moving workers would only distort a circle, on which they are evenly spaced already.
     if len(places) <= MAX_SPREAD_WORKERS and (topology.name not in ON_A_CIRCLE or below):
-        places = spread_out(places, boxes, below, list(_union(topology).edges), width)
+        places = spread_out(places, boxes, below, list(union_of(topology.graphs).edges), width)
     low, high = places[:, 1].min(), places[:, 1].max()
     height = max(MIN_HEIGHT, high - low + 2 * MARGIN)
     places[:, 1] += (height - high - low) / 2
@@ -72,7 +73,7 @@ def positions(topology: Topology) -> np.ndarray:
     if topology.name in ON_A_CIRCLE:  # worker 0 at the top, clockwise
         angles = 2 * np.pi * np.arange(n) / n
         return np.stack([np.sin(angles), np.cos(angles)], axis=1)
-    union = _union(topology)
+    union = union_of(topology.graphs)
     if n > 200:
         points = nx.spring_layout(union, seed=0)
     else:
@@ -80,14 +81,6 @@ def positions(topology: Topology) -> np.ndarray:
         jitter = 0.01 * np.random.default_rng(0).standard_normal((n, 2))
         points = nx.kamada_kawai_layout(union, pos={i: start[i] + jitter[i] for i in union})
     return np.array([points[i] for i in range(n)])
-
-
-def _union(topology: Topology) -> nx.Graph:
-    """Return an undirected, unweighted graph with the links of all graphs of the topology."""
-    union = nx.Graph()
-    union.add_nodes_from(range(topology.n))
-    union.add_edges_from(edge for graph in topology.graphs for edge in graph.edges)
-    return union
 
 
 def spread_out(

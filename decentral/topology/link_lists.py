@@ -26,7 +26,7 @@ NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(Tru
 Row = tuple[int, list[str], str]  # line, columns, and attributes in braces
 
 
-def parse_links(text: str, spaces: bool = True) -> nx.Graph:
+def parse_links(text: str, spaces: bool) -> nx.Graph:
     """Parse a text with one link per line into an undirected multigraph.
 
     A line has two node names, optionally followed by a weight or by attributes as a Python

@@ -40,15 +40,15 @@ def convert_units(graph: nx.Graph) -> None:
     `unknown_columns` has the latencies and bandwidths without a known unit. `similar_columns` has
     names such as `latency_std` or `bandwidth_max`, which may mean something else.
     """
-    given = {name for *_, data in graph.edges(data=True) for name in data if isinstance(name, str)}
+    links = [data for *_, data in graph.edges(data=True)]
+    given = {name for data in links for name in data if isinstance(name, str)}
     names = {name: column_name(name) for name in sorted(given - {*LINK_COLUMNS})}
     for name, column in names.items():
         if column in UNITS:
             attribute, factor = UNITS[column]
-            for *_, data in graph.edges(data=True):
+            for data in links:
                 if isinstance(data.get(name), Real):
                     data.setdefault(attribute, data[name] * factor)
-    links = [data for *_, data in graph.edges(data=True)]
     for name, column in names.items():
         for attribute in LINK_COLUMNS:
             if not column.startswith(attribute.partition("_")[0]):

@@ -52,9 +52,8 @@ def of_workers(graph: nx.Graph, numbers: Sequence[int | None]) -> nx.Graph:
     if {*numbers} != {*range(n)}:
         numbers = range(n)
     number = dict(zip(graph, numbers, strict=True))
-    ordered = nx.DiGraph() if graph.is_directed() else nx.Graph()
+    ordered = nx.empty_graph(n, nx.DiGraph if graph.is_directed() else nx.Graph)
     ordered.graph.update(graph.graph)
-    ordered.add_nodes_from(range(n))
     ordered.add_nodes_from((number[name], data) for name, data in graph.nodes(data=True))
     ordered.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
     if _keep_mixing(ordered) and ordered.is_directed():

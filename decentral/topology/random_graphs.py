@@ -11,6 +11,7 @@ from collections.abc import Callable
 import networkx as nx
 
 from decentral.errors import UserError
+from decentral.topology.facts import union_of
 from decentral.utils.numbers import PositiveInt, Probability
 
 MAX_LINKS = 5_000_000  # about 2 GB as a networkx graph
@@ -115,7 +116,7 @@ def equi_static(
     rng = random.Random(seed)
     for _ in range(MAX_DRAWS):
         drawn = rng.sample(range(1, n), count)
-        if math.gcd(n, *drawn) == 1 or n == 1:  # connected
+        if math.gcd(n, *drawn) == 1:  # connected
             break
     else:
         raise UserError(
@@ -127,8 +128,7 @@ def equi_static(
         both = (s,) if directed else (s, n - s)
         for shift in both:
             weight[shift] += (n - 1) / n / count / len(both)
-    graph = nx.DiGraph() if directed else nx.Graph()
-    graph.add_nodes_from(range(n))
+    graph = nx.empty_graph(n, nx.DiGraph if directed else nx.Graph)
     for shift, mixing in weight.items():
         graph.add_edges_from(((i, (i + shift) % n) for i in range(n)), mixing=mixing)
     return graph
@@ -156,8 +156,7 @@ def equi_dynamic(
 
     def draw() -> nx.Graph:
         s = rng.randrange(1, n) if n > 1 else 0
-        graph = nx.DiGraph() if directed else nx.Graph()
-        graph.add_nodes_from(range(n))
+        graph = nx.empty_graph(n, nx.DiGraph if directed else nx.Graph)
         if s:
             pairs = [(i, (i + s) % n) for i in range(n)] if directed else _pairs(n, s, rng)
             graph.add_edges_from(pairs, mixing=share)
@@ -215,9 +214,7 @@ def connected_sequence(
     for _ in range(MAX_DRAWS // 10):
         graphs = [draw() for _ in range(rounds)]
         # Directed graphs are shifts: if they are weakly connected, they are strongly connected.
-        union = nx.empty_graph(n)
-        union.add_edges_from(edge for graph in graphs for edge in graph.edges())
-        if nx.is_connected(union):
+        if nx.is_connected(union_of(graphs)):
             return graphs
     raise UserError(
         f"{name} on {n} workers must be connected over its {rounds} rounds, but no draw of "

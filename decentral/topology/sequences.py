@@ -175,7 +175,6 @@ def log2_ceil(n: int) -> int:
 
 def shifts(n: int, by: list[int]) -> nx.DiGraph:
     """Return the directed graph in which i sends to i + s mod n for every s in `by`."""
-    graph = nx.DiGraph()
-    graph.add_nodes_from(range(n))
+    graph = nx.empty_graph(n, nx.DiGraph)
     graph.add_edges_from((i, (i + s) % n) for i in range(n) for s in by)
     return graph

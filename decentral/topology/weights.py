@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from itertools import chain
 
 import networkx as nx
 import numpy as np
@@ -11,6 +10,7 @@ from scipy.sparse.csgraph import connected_components
 
 from decentral.core.topology import ROUND_OFF
 from decentral.errors import UserError
+from decentral.topology.facts import messages_of
 from decentral.utils.imports import install_command
 
 weights_error = partial(UserError, key="topology.weights")
@@ -26,7 +26,7 @@ def uniform(graph: nx.Graph) -> csr_array:
     W_ij = 1 / (d_i + 1) for j = i and each neighbour j, where d_i is the degree, or in-degree. W is
     doubly stochastic if all in- and out-degrees are equal, as on a ring or the exponential graph.
     """
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     n = len(graph)
     share = 1 / (1 + np.bincount(receiver, minlength=n))
     return _matrix(receiver, sender, share[receiver], share)
@@ -42,7 +42,7 @@ def metropolis(graph: nx.Graph) -> csr_array:
     Parallel Distrib. Comput. 67 (2007), after Metropolis and Hastings.
     """
     _require_undirected(graph, "metropolis")
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     degree = np.bincount(receiver, minlength=len(graph))
     share = 1 / (1 + np.maximum(degree[receiver], degree[sender]))
     kept = 1 - np.bincount(receiver, weights=share, minlength=len(graph))
@@ -66,7 +66,7 @@ def push(graph: nx.Graph) -> csr_array:
     W_ij = 1 / (d_j + 1) for j = i and each j that sends to i, where d_j is the degree, or
     out-degree, of j. Columns sum to 1. Kempe, Dobra and Gehrke 2003.
     """
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     share = 1 / (1 + np.bincount(sender, minlength=len(graph)))
     return _matrix(receiver, sender, share[sender], share)
 
@@ -81,7 +81,7 @@ def max_degree(graph: nx.Graph) -> csr_array:
     (2004).
     """
     _require_undirected(graph, "max_degree")
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     degree = np.bincount(receiver, minlength=len(graph))
     share = 1 / (1 + degree.max())
     return _matrix(receiver, sender, np.full(len(receiver), share), 1 - share * degree)
@@ -135,8 +135,7 @@ def fastest(graph: nx.Graph) -> csr_array:
         )
     share = np.maximum(w.value, 0)  # the solution is within its bounds to about 1e-8
     share = share / max(1.0, float((np.abs(B) @ share).max()))
-    receiver = np.concatenate([ends[:, 1], ends[:, 0]])
-    sender = np.concatenate([ends[:, 0], ends[:, 1]])
+    sender, receiver = messages_of(graph).T
     return _matrix(receiver, sender, np.tile(share, 2), 1 - np.abs(B) @ share)
 
 
@@ -148,7 +147,7 @@ def sinkhorn(graph: nx.Graph) -> csr_array:
     stochastic matrices", Pacific J. Math. 21, 1967). This converges if every link is on a cycle, as
     in strongly connected graphs.
     """
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     n = len(graph)
     A = _matrix(receiver, sender, np.ones(len(receiver)), np.ones(n))
     _, part = connected_components(A, directed=True, connection="strong")
@@ -160,7 +159,7 @@ def sinkhorn(graph: nx.Graph) -> csr_array:
             f" back from {v} to {u}"
         )
     transposed = A.T.tocsr()
-    left, right = np.ones(n), np.ones(n)
+    right = np.ones(n)
     for _ in range(MAX_SINKHORN_ROUNDS):
         left = 1 / np.asarray(A @ right)
         right = 1 / np.asarray(transposed @ left)
@@ -178,14 +177,14 @@ def own(graph: nx.Graph) -> csr_array:
 
     W_vu is the `mixing` of edge (u, v), and W_ii makes the row sum to 1.
     """
-    given = [data.get("mixing") for _, _, data in graph.edges(data=True)]
+    given = [weight for *_, weight in graph.edges(data="mixing")]
     if None in given:
         u, v = list(graph.edges())[given.index(None)]
         raise weights_error(
             f"own weights are the attribute mixing of every edge, but edge {u}, {v} has none;"
             " use weights: metropolis, or uniform for a directed graph"
         )
-    receiver, sender = _links(graph)
+    sender, receiver = messages_of(graph).T
     share = np.array(given, dtype=np.float64)
     share = share if graph.is_directed() else np.tile(share, 2)
     kept = 1 - np.bincount(receiver, weights=share, minlength=len(graph))
@@ -229,15 +228,6 @@ def _require_undirected(graph: nx.Graph, rule: str) -> None:
             f"{rule} weights need an undirected graph, but this one is directed;"
             " use weights: uniform, or sinkhorn for a doubly stochastic W"
         )
-
-
-def _links(graph: nx.Graph) -> tuple[np.ndarray, np.ndarray]:
-    """Return the edges as two arrays, (receivers, senders). Undirected edges appear both ways."""
-    edges = np.fromiter(chain.from_iterable(graph.edges()), dtype=np.int64).reshape(-1, 2)
-    sender, receiver = edges[:, 0], edges[:, 1]
-    if graph.is_directed():
-        return receiver, sender
-    return np.concatenate([receiver, sender]), np.concatenate([sender, receiver])
 
 
 def _matrix(

@@ -225,7 +225,7 @@ class Clock:
 
     def link_s(self, i: int, j: int, size: int) -> float:
         """Return the seconds that `size` bytes take from worker `i` to `j` on an idle link."""
-        hop = self._links.hop(i, j, self._links.direct([(i, j)])[0])
+        hop = self._links.hop(i, j)
         return hop.latency_s + size * self._on_wire * hop.byte_s
 
     def shared_s(self, pairs: Sequence[tuple[int, int]], size: int) -> list[float]:
@@ -245,13 +245,10 @@ class Clock:
         """
         key = size, halved
         if key not in self._all_reduces:
-            members = self._members.tolist()
-            self._all_reduces[key] = self._all_reduce_among_s(size * self._on_wire, members, halved)
+            self._all_reduces[key] = self._links.all_reduce_s(
+                size * self._on_wire, self._all_reduce, self._members.tolist(), halved
+            )
         return self._all_reduces[key]
-
-    def _all_reduce_among_s(self, size: float, members: list[int], halved: int) -> float:
-        """Return the seconds of an all-reduce of `size` bytes on the wire over `members`."""
-        return self._links.all_reduce_s(size, self._all_reduce, members, halved)
 
     def advance(self, event: Event) -> None:
         """Advance the workers' times by one computation or exchange."""
@@ -391,7 +388,7 @@ class Clock:
         if event.kind == "everyone" and self._participation is not None:
             drawn = self._participation.drawn(event.step, members.tolist())
             with_server = np.union1d(members[drawn], members[~drawn][:1]).tolist()
-            return self._all_reduce_among_s(size, with_server, halved)
+            return self._links.all_reduce_s(size, self._all_reduce, with_server, halved)
         if event.kind == "everyone":
             return self.all_reduce_s(event.size, halved)
         if event.kind == "direct":

@@ -6,7 +6,8 @@ from collections.abc import Hashable
 import networkx as nx
 import numpy as np
 
-from decentral.topology.timing.links import Links, messages_of
+from decentral.topology.facts import messages_of
+from decentral.topology.timing.links import Links
 from decentral.topology.timing.tcp import IDLE_S, halvings, slow_start_s
 
 # The attributes of `GossipStep` that have one entry per message.

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 
+from decentral.topology.facts import messages_of
 from decentral.topology.timing.paths import Link, Pair, Paths
 from decentral.topology.timing.tcp import (
     MAX_RING_LATENCY_S,
@@ -68,7 +69,8 @@ class Nodes:
 
     def groups(self, members: Sequence[int]) -> list[list[int]]:
         """Group the worker ids `members` by their node."""
-        of, ids = self.of[np.asarray(members)], np.asarray(members)
+        ids = np.asarray(members)
+        of = self.of[ids]
         return [ids[of == node].tolist() for node in np.unique(of)]
 
 
@@ -99,15 +101,14 @@ class Links:
             pairs = messages_of(cluster).tolist()
             self.cables = {(u, v): self._edge(cluster, u, v) for u, v in pairs}
             self._paths = Paths(cluster, self.cables)
-        farthest_s = max((latency_s for latency_s, _ in self.cables.values()), default=default[0])
-        nearest_s = min((latency_s for latency_s, _ in self.cables.values()), default=default[0])
+        latencies_s = [latency_s for latency_s, _ in self.cables.values() or [default]]
         is_measured = cluster is not None and "all_reduce_gbps" in cluster.graph
         # The latency from `decentral measure` is the time of an exchange of small messages. That is
         # a full round trip, because gloo sends only after the receiver has announced itself.
         self.latencies = 1 if is_measured else 2  # per round trip
-        self.round_trip_s = self.latencies * farthest_s
+        self.round_trip_s = self.latencies * max(latencies_s)
         self.connections = connections_for(self.round_trip_s)
-        self._min_round_trip_s = self.latencies * nearest_s  # between different nodes
+        self._min_round_trip_s = self.latencies * min(latencies_s)  # between different nodes
         self.has_tcp_window = not is_measured
         self._is_routed = cluster is not None and n <= MAX_ROUTED
         self.may_share = nodes is not None or self._is_routed  # cards or cables, between workers
@@ -208,9 +209,9 @@ class Links:
             for i, j in pairs
         ]
 
-    def hop(self, i: int, j: int, link: Link) -> Hop:
-        """Return the latency, time per byte and round trip from worker `i` to `j` over `link`."""
-        return self._hop_over(link, is_near=self.share_node(i, j))
+    def hop(self, i: int, j: int) -> Hop:
+        """Return the latency, time per byte and round trip of the `direct` link from `i` to `j`."""
+        return self._hop_over(self.direct([(i, j)])[0], is_near=self.share_node(i, j))
 
     def to_bucket(self, i: int) -> Hop:
         """Return the latency, time per byte and round trip from worker `i` to the bucket.
@@ -396,12 +397,6 @@ def _twice_around_s(latencies: list[float]) -> float:
     """
     spared = min(a + b for a, b in zip(latencies, latencies[1:] + latencies[:1], strict=True))
     return 2 * sum(latencies) - spared
-
-
-def messages_of(graph: nx.Graph) -> np.ndarray:
-    """Return the (sender, receiver) pairs of `graph`, [m, 2]. An undirected edge gives two."""
-    edges = np.fromiter(itertools.chain.from_iterable(graph.edges()), np.int64).reshape(-1, 2)
-    return edges if graph.is_directed() else np.concatenate([edges, edges[:, ::-1]])
 
 
 def compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:

@@ -40,9 +40,10 @@ class Timeline:
             self._first = step
         return step < self._first + self._steps
 
-    def add(self, *slices: Slice) -> None:
-        """Record the activities `slices`, skipping those of zero duration."""
-        self.slices += [slice for slice in slices if slice.end_s > slice.start_s]
+    def add(self, slice: Slice) -> None:
+        """Record the activity `slice`, unless its duration is zero."""
+        if slice.end_s > slice.start_s:
+            self.slices.append(slice)
 
     def trace(self) -> dict[str, Any]:
         """Return the timeline in the Trace Event Format, with times in microseconds."""
