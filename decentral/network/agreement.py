@@ -85,9 +85,12 @@ def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout
             result = f"{_ranks(missing)} did not do so within {timeout_s:g} s"
         else:
             values = [json.loads(store.get(key)) for key in keys]
-            refused = {rank: value for rank, value in enumerate(values) if isinstance(value, str)}
-            reasons = [f"rank {rank} refuses: {why}" for rank, why in refused.items()]
-            result = first_few(reasons, MAX_LISTED, "; ") if refused else combine(values)
+            reasons = [
+                f"rank {other} refuses: {value}"
+                for other, value in enumerate(values)
+                if isinstance(value, str)
+            ]
+            result = first_few(reasons, MAX_LISTED, "; ") if reasons else combine(values)
         store.compare_set(result_key, "", json.dumps(result))
     return json.loads(store.get(result_key))
 

@@ -6,6 +6,7 @@ engines and a resumed run have the same ones. validation.py checks that they fit
 
 import math
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -168,35 +169,29 @@ class Faults:
         return hash64(kind, self._seed, number, *(torch.from_numpy(end) for end in ends))
 
 
+@dataclass(eq=False)
 class MessageFaults:
     """Tells which of `count` messages, sent again at every step, are lost or late.
 
-    Args:
+    Attributes:
         count: Number of messages per step, k.
         cuts: Each fault that cuts a link, with a mask of the messages on that link, bool [k].
         losses: Each fault that loses messages, with a random seed per message, [k].
         delays: Each fault that delays messages, with a random seed per message, [k].
     """
 
-    def __init__(
-        self,
-        count: int,
-        cuts: list[tuple[CutFault, np.ndarray]],
-        losses: list[tuple[LoseFault, Tensor]],
-        delays: list[tuple[DelayFault, Tensor]],
-    ):
-        self._count = count
-        self._cuts = cuts
-        self._losses = losses
-        self._delays = delays
+    count: int
+    cuts: list[tuple[CutFault, np.ndarray]]
+    losses: list[tuple[LoseFault, Tensor]]
+    delays: list[tuple[DelayFault, Tensor]]
 
     def lost(self, step: int) -> np.ndarray:
         """Return which messages are lost at `step`, bool [k]."""
-        lost = np.zeros(self._count, dtype=bool)
-        for fault, cut in self._cuts:
+        lost = np.zeros(self.count, dtype=bool)
+        for fault, cut in self.cuts:
             if fault.covers(step):
                 lost |= cut
-        for fault, key in self._losses:
+        for fault, key in self.losses:
             if fault.covers(step):
                 lost |= _draw(key, step) < fault.probability
         return lost
@@ -206,8 +201,8 @@ class MessageFaults:
 
         If several faults delay a message, the first one applies.
         """
-        late = np.zeros(self._count, dtype=np.int64)
-        for fault, key in self._delays:
+        late = np.zeros(self.count, dtype=np.int64)
+        for fault, key in self.delays:
             if fault.covers(step):
                 late[(_draw(key, step) < fault.probability) & (late == 0)] = fault.steps
         return late

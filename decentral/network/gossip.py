@@ -193,13 +193,12 @@ class InPlaceGossip:
         start, stop = (min(_aligned(end, x), len(x)) for end in (part.start, part.stop))
         if start == stop > 0:
             return
-        part = slice(start, stop)
-        for place in self._pieces_of(part):
+        for place in self._pieces_of(slice(start, stop)):
             if self._window and len(self._in_flight) == len(self._window):
-                self._average_oldest(self._x)
+                self._average_oldest(x)
             into = self._places_for(place)
             staging = None if self._staging is None else self._staging[place]
-            receive = self._exchange.send(self._x[place], into, repeats=not into, staging=staging)
+            receive = self._exchange.send(x[place], into, repeats=not into, staging=staging)
             self._in_flight.append(Piece(place, into, receive))
 
     def finish(self, target: Tensor) -> None:

@@ -171,9 +171,9 @@ class PeerComm(Comm):
         """
         if self.left_out is None:
             self.left_out = torch.tensor(False, device=message.device)
-        if worker is not None and worker == self.rank:
+        if worker == self.rank:
             self.left_out.fill_(True)
-            self._note_not_finite(worker, message)
+            self._note_not_finite(self.rank, message)
 
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
         """Return the mean of `x` over the workers that pass False as `new`, a bool scalar."""

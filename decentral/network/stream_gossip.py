@@ -22,6 +22,7 @@ class StreamGossip(InPlaceGossip):
         super().__init__(comm, x, step, in_parts, scratch)
         self._comm = comm
         self._step = step
+        self._averages = scratch
         self._unchecked: list[Piece] = []
 
     def finish(self, target: Tensor) -> None:
@@ -35,11 +36,6 @@ class StreamGossip(InPlaceGossip):
             target.copy_(self._averages)
         self._unchecked.clear()
         self._window.clear()
-
-    @property
-    def _averages(self) -> Tensor:
-        assert self._scratch is not None, "the constructor requires it"
-        return self._scratch
 
     def _average_oldest(self, target: Tensor) -> None:
         piece = self._in_flight.popleft()

@@ -397,7 +397,8 @@ class Transport:
 
     def start_minimum(self, x: Tensor) -> Exchange:
         """Start an all-reduce for the element-wise minimum of `x`."""
-        copy = self._copy(x, x.dtype)
+        copy = self.buffer(x.shape, x.dtype)
+        self._fill(copy, x)
         return self._start_all_reduce(copy, dist.ReduceOp.MIN, self.group, x.is_cuda)
 
     def _start_all_reduce(
@@ -530,12 +531,6 @@ class Transport:
             if (failure := self._queue.failure) is not None:
                 self.abandon_messages()
                 raise TransportError(None, failure)
-
-    def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
-        """Copy `x` into a buffer of `dtype`, on the device that the backend sends from."""
-        copy = self.buffer(x.shape, dtype)
-        self._fill(copy, x)
-        return copy
 
     def _fill(self, buffer: Tensor, x: Tensor) -> None:
         """Copy `x` into `buffer`. A copy from GPU to host blocks until it has finished."""

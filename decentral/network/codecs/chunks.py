@@ -216,17 +216,14 @@ def merge_chunks(chunks: tuple[Chunk, ...], pieces: int, device: torch.device) -
 
 @lru_cache(maxsize=1024)
 def split_into_chunks(
-    shapes: tuple[tuple[int, ...], ...],
-    bits: MessageBits,
-    is_cpu: bool = True,
-    unbiased: bool = True,
+    shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool = True
 ) -> tuple[Chunk, ...]:
     """Divide a flat gradient into chunks: sets of rows that one codec encodes together.
 
     `shapes` lists the gradient's tensors in order. `bits` is the number of bits per quantized
     value. `is_cpu` selects smaller chunks, which fit into a CPU's cache.
     """
-    return _split(shapes, bits, CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE, unbiased)
+    return _split(shapes, bits, CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE, unbiased=True)
 
 
 @lru_cache(maxsize=1024)

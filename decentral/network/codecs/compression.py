@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from decentral.network.codecs.encoding import Compressor
 from decentral.network.codecs.quantization import Bits, Quantizer
@@ -61,7 +62,7 @@ class _Levels(Compressor):
         if 0 < whole < size:  # copy only the last block for padding
             first, last = self._quantize(x[..., :whole]), self._quantize(x[..., whole:])
             return torch.cat([first[0], last[0]], dim=-1), torch.cat([first[1], last[1]], dim=-1)
-        blocks = torch.nn.functional.pad(x, (0, -size % self.block)).unflatten(-1, (-1, self.block))
+        blocks = pad(x, (0, -size % self.block)).unflatten(-1, (-1, self.block))
         largest = torch.maximum(blocks.amax(-1, keepdim=True), -blocks.amin(-1, keepdim=True))
         scale = largest.to(torch.float32) / self.top
         # At least float32: bfloat16 rounds the top level of int8 to 256, and float16 overflows.
@@ -74,7 +75,7 @@ class _Levels(Compressor):
     def _dequantize(self, quantized: Tensor, scale: Tensor, like: Tensor) -> Tensor:
         """Convert the level indices and scales of `_quantize` to floats of `like`'s dtype."""
         size = quantized.shape[-1]
-        blocks = torch.nn.functional.pad(quantized, (0, -size % self.block)).to(like.dtype)
+        blocks = pad(quantized, (0, -size % self.block)).to(like.dtype)
         blocks = blocks.unflatten(-1, (-1, self.block)).sub_(self.top + 1)
         return blocks.mul_(scale.to(like.dtype).unsqueeze(-1)).flatten(-2)[..., :size]
 
@@ -106,7 +107,7 @@ class Int4(_Levels):
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         """Quantize `x` to 4 bits per number, and append the block scales. `key` is unused."""
         quantized, scale = self._quantize(x)
-        quantized = torch.nn.functional.pad(quantized, (0, quantized.shape[-1] % 2)).contiguous()
+        quantized = pad(quantized, (0, quantized.shape[-1] % 2)).contiguous()
         words = quantized.view(torch.int16)  # several times as fast as strided indexing
         return torch.cat([(words | words >> 4).to(torch.uint8), _bytes(scale)], dim=-1)
 
@@ -131,7 +132,7 @@ class Rotated(Compressor):
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         """Rotate and quantize `x` in groups of 128, and return the bytes. `key` is unused."""
         size = self.quantizer.size
-        groups = torch.nn.functional.pad(x.float(), (0, -x.shape[-1] % size))
+        groups = pad(x.float(), (0, -x.shape[-1] % size))
         return self.quantizer.encode(groups.unflatten(-1, (-1, size))).flatten(-2)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
@@ -176,7 +177,7 @@ class TopK(Compressor):
         count = _count(self.fraction, like.shape[-1])
         values = _floats(message[..., : -4 * count], like.dtype)
         places = _floats(message[..., -4 * count :], torch.int32).to(torch.int64)
-        return _scattered(values, places, like)
+        return _scattered(values, places, like.shape[-1])
 
 
 class TopKTwoBits(Compressor):
@@ -196,7 +197,7 @@ class TopKTwoBits(Compressor):
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         """Encode each block's largest values as 2 bits and an index each. `key` is unused."""
         block, count = self._sizes(x)
-        blocks = torch.nn.functional.pad(x, (0, -x.shape[-1] % block)).unflatten(-1, (-1, block))
+        blocks = pad(x, (0, -x.shape[-1] % block)).unflatten(-1, (-1, block))
         places = blocks.abs().topk(count, dim=-1).indices
         values = blocks.gather(-1, places)
         sizes = values.abs()
@@ -217,8 +218,7 @@ class TopKTwoBits(Compressor):
         signs = quantized // (2 * self.block) * 2 - 1
         large = quantized // self.block % 2
         values = signs * scales.unflatten(-1, (blocks, 2)).gather(-1, large)
-        whole = values.new_zeros(*values.shape[:-1], block)
-        return whole.scatter_(-1, quantized % self.block, values).flatten(-2)[..., : like.shape[-1]]
+        return _scattered(values, quantized % self.block, block).flatten(-2)[..., : like.shape[-1]]
 
     def _sizes(self, x: Tensor) -> tuple[int, int]:
         """Return the block size for `x`, and the number of elements sent per block."""
@@ -245,7 +245,7 @@ class RandomK(Compressor):
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
         """Return a tensor as long as `like`, with the sent values and zeros elsewhere."""
         places = self._places(_floats(message[..., -8:], torch.int64), like)
-        return _scattered(_floats(message[..., :-8], like.dtype), places, like)
+        return _scattered(_floats(message[..., :-8], like.dtype), places, like.shape[-1])
 
     def _places(self, key: Tensor, like: Tensor) -> Tensor:
         """Return the indices to send: random indices into `like`'s last axis, seeded by `key`."""
@@ -277,7 +277,7 @@ def _count(fraction: float, size: int) -> int:
 
 def _packed(bits: Tensor) -> Tensor:
     """Pack bits [..., M] into bytes, the lowest bit first."""
-    bits = torch.nn.functional.pad(bits.to(torch.uint8), (0, -bits.shape[-1] % 8))
+    bits = pad(bits.to(torch.uint8), (0, -bits.shape[-1] % 8))
     weights = 2 ** torch.arange(8, dtype=torch.uint8, device=bits.device)
     return (bits.unflatten(-1, (-1, 8)) * weights).sum(dim=-1, dtype=torch.uint8)
 
@@ -303,7 +303,6 @@ def _floats(message: Tensor, dtype: torch.dtype) -> Tensor:
     return message.clone(memory_format=torch.contiguous_format).view(dtype)
 
 
-def _scattered(values: Tensor, places: Tensor, like: Tensor) -> Tensor:
-    """Return a dense tensor as long as `like`, with `values` at `places` and zeros elsewhere."""
-    whole = torch.zeros(*values.shape[:-1], like.shape[-1], dtype=like.dtype, device=values.device)
-    return whole.scatter_(-1, places, values)
+def _scattered(values: Tensor, places: Tensor, size: int) -> Tensor:
+    """Return a dense tensor [..., size], with `values` at `places` and zeros elsewhere."""
+    return values.new_zeros(*values.shape[:-1], size).scatter_(-1, places, values)

@@ -5,6 +5,7 @@ Messages are JSON, so reading a message cannot run code.
 
 import json
 import threading
+from collections import Counter
 from collections.abc import Collection
 from datetime import timedelta
 from typing import Any
@@ -22,7 +23,7 @@ class Inbox:
     def __init__(self, store: dist.Store):
         self._store = store
         self._seen = 0  # the total number of messages at the last poll
-        self._read: dict[str, int] = {}  # the number of messages read, by sender
+        self._read: Counter[str] = Counter()  # the number of messages read, by sender
         self._answered: dict[str, int] = {}  # the index of the last answer, by sender
 
     def take(self, senders: Collection[str]) -> list[tuple[str, dict[str, Any]]]:
@@ -32,10 +33,10 @@ class Inbox:
             return []
         messages = []
         for sender in senders:
-            while self._store.check([key := f"{sender}/sent/{self._read.get(sender, 0)}"]):
+            while self._store.check([key := f"{sender}/sent/{self._read[sender]}"]):
                 messages.append((sender, json.loads(self._store.get(key))))
                 self._store.delete_key(key)
-                self._read[sender] = self._read.get(sender, 0) + 1
+                self._read[sender] += 1
         self._seen = total
         return messages
 

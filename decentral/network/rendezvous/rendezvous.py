@@ -140,7 +140,7 @@ class RendezvousClient:
         averages: bool,
         may_join: bool,
         has_exchanged: bool,
-        same: Mapping[str, Any] | None = None,
+        same: Mapping[str, Any] | None,
     ) -> Assignment:
         """Disconnect from the current peers, and wait for the driver's next assignment.
 

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from types import TracebackType
 
 import torch.distributed as dist
 
@@ -35,12 +34,7 @@ class OwnSockets:
         self._before = _open_sockets()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Keep a handle to each TCP connection that was opened within the context."""
         new = [fd for inode, fd in _open_sockets().items() if inode not in self._before]
         for fd in new:
@@ -94,7 +88,7 @@ class OwnSockets:
             with suppress(OSError):  # some sandboxes do not have the option
                 connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
 
-    def close_when_cut(self, on_cut: Callable[[], None] = lambda: None) -> None:
+    def close_when_cut(self, on_cut: Callable[[], None]) -> None:
         """Start a thread that closes the connections to any machine that becomes unreachable.
 
         A machine is unreachable if none of its connections answers keepalive probes. Exchanges with

@@ -238,20 +238,17 @@ def for_distance(
     round_trips_s: Collection[float],
     store: dist.Store,
     timeout: timedelta,
-    address: str | None = None,
 ) -> dist.ProcessGroup:
     """Return a process group tuned for long links if any processes are distant, else `group`.
 
     The new group uses the pipelined all-reduce, over several connections if needed. It connects
-    through `store`, and listens on `address`. All processes must call this, each with its
-    `round_trips_s` to the others.
+    through `store`. All processes must call this, each with its `round_trips_s` to the others.
     """
     tuning = agree_on_tuning(group, round_trips_s, timeout)
     if tuning is None:
         return group
-    sockets = OwnSockets()
-    with sockets:
-        far = reopen(group, tuning.connections, store, timeout, address)
+    with OwnSockets() as sockets:
+        far = reopen(group, tuning.connections, store, timeout)
     tuning.apply(far, sockets)
     sockets.forget()
     return far

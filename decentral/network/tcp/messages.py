@@ -47,5 +47,5 @@ def parts(message: Tensor, connections: int) -> Sequence[Tensor]:
     if connections == 1:
         return [message]
     whole = message.view(-1)
-    max_parts = whole.numel() * whole.element_size() // MIN_BYTES
+    max_parts = whole.nbytes // MIN_BYTES
     return whole.tensor_split(max(1, min(connections, max_parts)))

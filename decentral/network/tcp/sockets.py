@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 GIVE_ADDRESS = "start Ray there with --node-ip-address=ADDRESS; `ip address` lists them"
 LOCAL = "127.0.0.1"
+IP_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 CONNECT_S = 5.0  # timeout for connecting; a lost packet is sent again after 1 and after 3 seconds
 # Connections that may wait to be accepted. All workers may connect at once, and the default is 128.
 BACKLOG = 4096
@@ -64,9 +65,8 @@ def interface_of(address: str) -> str:
     By default, gloo and NCCL use the address that the host name resolves to. That is often the
     loopback interface, on which a group over several hosts cannot connect.
     """
-    families = (socket.AF_INET, socket.AF_INET6)
     for interface, addresses in psutil.net_if_addrs().items():
-        if any(a.family in families and a.address == address for a in addresses):
+        if any(a.family in IP_FAMILIES and a.address == address for a in addresses):
             return interface
     host = socket.gethostname()
     raise RuntimeError(f"no network interface of {host} carries {address}; {GIVE_ADDRESS}")
@@ -83,8 +83,7 @@ def use_interface_of(address: str, all_local: Callable[[], bool] = bool) -> None
             the first address of its interface, gloo uses the loopback interface instead.
     """
     interface = interface_of(address)
-    families = (socket.AF_INET, socket.AF_INET6)
-    first = next(a.address for a in psutil.net_if_addrs()[interface] if a.family in families)
+    first = next(a.address for a in psutil.net_if_addrs()[interface] if a.family in IP_FAMILIES)
     # gloo listens on the first address of an interface, which may be public.
     is_elsewhere = first != address and all_local()
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL) if is_elsewhere else interface
