@@ -103,8 +103,7 @@ class Driver:
                 self._receive(handle.incarnation, message)
             members = [handle for handle in worker_group.workers.values() if handle.has_state]
             incarnations = {handle.incarnation for handle in members}
-            self._records.save_failures(worker_group.failures)
-            self._records.write(incarnations, worker_group.absent)
+            self._records.write(incarnations, worker_group.failures, worker_group.absent)
             if worker_group.stop_reason is not None and not incarnations & self._in_loop:
                 break  # the healthy workers have saved, or have nothing to save
             if request.out is not None:

@@ -83,18 +83,18 @@ class Records:
             _, earlier = self._logged.setdefault(step, {}).get(incarnation, (0, {}))
             self._logged[step][incarnation] = sent, {**earlier, **values}
 
-    def write(self, members: Collection[str], absent: Mapping[str, int]) -> None:
+    def write(
+        self, members: Collection[str], failures: Sequence[Failure], absent: Mapping[str, int]
+    ) -> None:
         """Write the metrics of each step up to the latest step that all `members` have logged.
 
         `absent` holds the counts of lost and waiting workers, which are added to each record. The
-        run's final step is left to `close`, because user code may log more after its loop.
+        run's final step is left to `close`, because user code may log more after its loop. The
+        worker `failures` so far are saved too.
         """
+        self._writer.save_incidents(failures)  # in case the driver is killed
         complete = [step for step, by_worker in self._logged.items() if {*members} <= {*by_worker}]
         self._write(min(max(complete, default=0), self.config.steps - 1), absent)
-
-    def save_failures(self, failures: Sequence[Failure]) -> None:
-        """Keep the worker failures so far, in case the driver is killed."""
-        self._writer.save_incidents(failures)
 
     def close(
         self,

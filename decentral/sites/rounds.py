@@ -304,9 +304,8 @@ class Rounds:
             now.copying = history.model_download(files, self.fragment, closed.model)
             now.coming, now.phase = Arrived(closed, closed.head), "jump"
         elif closed.after != now.head.closer:
-            self._skip_damaged_round(
-                Damaged(f"{files.round(number)} does not follow the round before")
-            )
+            error = Damaged(f"{files.round(number)} does not follow the round before")
+            self._skip_damaged_round(number, error)
         elif (
             not counts
             and files.is_ready(number + MIN_JUMP_ROUNDS)
@@ -350,7 +349,7 @@ class Rounds:
         try:
             mean = now.merging.step(self.files, self.fragment)
         except Damaged as error:
-            self._skip_damaged_round(error)
+            self._skip_damaged_round(now.head.number, error)
             return
         if mean is None:
             return
@@ -382,11 +381,11 @@ class Rounds:
         except Damaged:  # the mean can be computed from the pseudo-gradients instead
             self._begin_merging()
 
-    def _skip_damaged_round(self, error: Damaged) -> None:
-        """Download a newer saved model instead of this round; raise `error` if there is none."""
+    def _skip_damaged_round(self, number: int, error: Damaged) -> None:
+        """Download a model that was saved after round `number`; raise `error` if there is none."""
         self.now.merging = self.now.copying = None
         self.now.phase = "fetch"
-        if not self._begin_jump(self.now.head.number + 1):
+        if not self._begin_jump(number + 1):
             raise error
 
     def _begin_jump(self, min_round: int) -> bool:
@@ -414,11 +413,7 @@ class Rounds:
             if now.copying.download(self.files.store):
                 now.coming.state, now.phase = now.copying.tensors, "hand over"
         except Damaged as error:
-            number = now.coming.head.number
-            now.copying = None
-            now.phase = "fetch"
-            if not self._begin_jump(number + 1):
-                raise error
+            self._skip_damaged_round(now.coming.head.number, error)
 
     def _hand_over(self) -> None:
         """Pass the round's downloaded result to the training loop, by setting `now.arrived`."""

@@ -4,8 +4,8 @@ import os
 import re
 import secrets
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -178,9 +178,11 @@ class BucketStore(Storage):
             raise self._not_atomic("looks for a file first and writes it then")
         try:
             self.put(name, b"1")
-            with self._testing_conditional_writes():
+            try:
                 overwrites = self.create(name, b"2") or self.get(name, 1) != b"1"
                 self.create(f"{name}-new", b"1")
+            except StorageError as error:  # the ordinary write above rules out other causes
+                raise self._not_atomic(f"has no conditional writes ({error})") from None
             self.names("")
         except StorageError as error:
             remedy = "use another place" if self._is_local else "check the URL and the credentials"
@@ -193,17 +195,6 @@ class BucketStore(Storage):
         with suppress(StorageError):
             return self.get(name, 1) is None
         return True
-
-    @contextmanager
-    def _testing_conditional_writes(self) -> Iterator[None]:
-        """Convert a StorageError into a UserError saying that conditional writes are unsupported.
-
-        Use this context only after an ordinary write has succeeded, which rules out other causes.
-        """
-        try:
-            yield
-        except StorageError as error:
-            raise self._not_atomic(f"has no conditional writes ({error})") from None
 
     def _not_atomic(self, defect: str) -> UserError:
         """Return the error for a storage whose `defect` prevents creating files atomically."""

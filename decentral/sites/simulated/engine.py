@@ -5,10 +5,9 @@ from typing import Any
 from decentral.algorithms.through_bucket import Alone
 from decentral.core.layout import Layout
 from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.experiment import Experiment
 from decentral.engines.simulator.engine import Simulator
 from decentral.sites import Bucket
-from decentral.sites.plan import RoundPlan, round_plan_of
+from decentral.sites.plan import round_plan_of
 from decentral.sites.simulated.queue import SiteQueue
 from decentral.sites.simulated.stacked import SiteReplicas
 from decentral.topology.timing.clock import Clock
@@ -33,16 +32,11 @@ class SiteSimulator(Simulator):
         )
 
     def _asynchronous_replicas(self, *parts: Any, **options: Any) -> SiteReplicas:
-        plan, over = _round_plan(self.experiment), _bucket(self.experiment)
+        experiment = self.experiment
+        rule = experiment.algorithm.rule
+        model = experiment.task.model
+        assert isinstance(rule, Alone)
+        assert experiment.config.over is not None
+        plan = round_plan_of(rule.method, Layout(trained_parts(model)), places_of_matrices(model))
+        over = Bucket("", **experiment.config.over.model_dump())
         return SiteReplicas(*parts, **options, plan=plan, over=over)
-
-
-def _round_plan(experiment: Experiment) -> RoundPlan:
-    rule, model = experiment.algorithm.rule, experiment.task.model
-    assert isinstance(rule, Alone)
-    return round_plan_of(rule.method, Layout(trained_parts(model)), places_of_matrices(model))
-
-
-def _bucket(experiment: Experiment) -> Bucket:
-    assert experiment.config.over is not None
-    return Bucket("", **experiment.config.over.model_dump())

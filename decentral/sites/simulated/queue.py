@@ -102,9 +102,10 @@ class SiteQueue(EventHeap):
                 if self._blocked_s[worker] != NEVER and site.has_news:
                     store.now = now
                     yield from self._exchange(worker, now)
-        if stop == self._steps:
-            yield from self._last_round()
-        if stop == self._steps and self.open_steps:
+        if stop != self._steps:
+            return
+        yield from self._last_round()
+        if self.open_steps:
             warn(
                 f"the last round has not closed, so the model lacks {self.open_steps} of the"
                 f" workers' {self._n * self._steps} steps"
