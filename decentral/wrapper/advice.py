@@ -3,7 +3,7 @@
 Each warning is logged once, by the first process of the first worker.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -18,16 +18,14 @@ from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.core.user_optimizers import innermost
 
 
-def warn_of_discarded_steps(algorithm: Algorithm, replica_groups: ReplicaGroups) -> None:
-    """Warn if a delayed outer step overwrites the local steps taken meanwhile."""
-    if warning := discarded_steps(algorithm):
-        _warn(replica_groups, warning.capitalize())
-
-
-def warn_of_short_second_moment(
+def warn_of_worse_loss(
     algorithm: Algorithm, model: nn.Module, optimizers: Sequence[Any], replica_groups: ReplicaGroups
 ) -> None:
-    """Warn if one of the user's `optimizers` is Adam, with a beta2 that is too low for `model`."""
+    """Warn if `algorithm` discards steps, or does not suit the user's `optimizers` of `model`."""
+    if not replica_groups.is_first_process:
+        return
+    if warning := discarded_steps(algorithm):
+        warn_once(f"{warning.capitalize()}.")
     beta2 = {
         parameter: float(group["betas"][1])
         for optimizer in map(innermost, optimizers)
@@ -36,18 +34,7 @@ def warn_of_short_second_moment(
         for parameter in group["params"]
     }
     if warning := short_second_moment(algorithm, len(replica_groups.workers), model, beta2.get):
-        _warn(replica_groups, warning[0].upper() + warning[1:])
-
-
-def warn_of_unconverted_optimizer(
-    algorithm: Algorithm, groups: Sequence[Mapping[str, Any]], replica_groups: ReplicaGroups
-) -> None:
-    """Warn if `ddp_recipe` leaves some of the parameter `groups` unchanged."""
+        warn_once(f"{warning[0].upper()}{warning[1:]}.")
+    groups = [group for each in optimizers for group in innermost(each).param_groups]
     if algorithm.ddp_warmup is not None and (note := unconverted_note(groups)):
-        _warn(replica_groups, note)
-
-
-def _warn(replica_groups: ReplicaGroups, text: str) -> None:
-    """Log the warning `text` once, on the first process of the first worker only."""
-    if replica_groups.is_first_process:
-        warn_once(f"{text}.")
+        warn_once(f"{note}.")

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
-import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import save_file
 from torch import Tensor, nn
@@ -39,7 +38,7 @@ from decentral.utils.files import atomic
 from decentral.utils.messages import warn
 from decentral.utils.states import copy_to_host, load_safely, save_state
 from decentral.wrapper.core.checks import same_on_all
-from decentral.wrapper.core.model import is_counted_here, shard_offset, unwrapped
+from decentral.wrapper.core.model import is_counted_here, parameters_in, shard_offset, unwrapped
 from decentral.wrapper.core.user_optimizers import innermost
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.peers.peers import Peers
@@ -167,7 +166,7 @@ def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
 
     A frozen parameter that an optimizer holds is not returned: it may have been trained earlier.
     """
-    known = {id(p) for group in peers.optimizers.param_groups for p in group["params"]}
+    known = {id(p) for p in parameters_in(peers.optimizers.param_groups)}
     named = module.named_parameters(remove_duplicate=False)
     return {f"model/{plain_name(name)}": p for name, p in named if id(p) not in known}
 
@@ -195,7 +194,7 @@ class RankState:
         left_out: Mapping[str, int],
     ):
         self._local_ranks = peers.replica_groups.local_ranks
-        self.process = self._local_ranks.index(dist.get_rank())
+        self.process = peers.replica_groups.process
         self._tensors, rest = state_of(module, peers)
         rest["others"] = {name: other.state_dict() for name, other in others.items()}
         rest["nested"] = peers.optimizers.nested_state()
@@ -309,7 +308,7 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
             source.lost,
             source.path,
         )
-    process = replica_groups.local_ranks.index(dist.get_rank())
+    process = replica_groups.process
     is_new = replica_groups.number != source.worker
     worker = source.worker
     processes = metadata["processes"]
@@ -398,11 +397,9 @@ def _replace_non_finite_models(peers: Peers) -> None:
         UserError: If no worker's model is finite.
     """
     peers.model.gather()
-    device = peers.replica.x.device
-    broken = torch.tensor(float(not all_finite(peers.replica.x)), device=device)
-    is_broken = bool(peers.replica_groups.sum(broken) > 0)
-    broken = torch.tensor(float(is_broken), device=device)
-    mean = peers.together("save", lambda: peers.comm.mean(broken, peers.steps, False))
+    is_broken = peers.model.on_any_process(not all_finite(peers.replica.x))
+    broken = torch.tensor(float(is_broken), device=peers.replica.x.device)
+    mean = peers.together("save", lambda: peers.mean_of_workers(broken))
     broken_fraction = float(peers.replica_groups.share(mean))
     if broken_fraction == 1:
         raise UserError(

@@ -32,7 +32,7 @@ from decentral.training.recovery import change_workers
 from decentral.utils.messages import warn
 from decentral.wrapper.checkpoint import Stateful
 from decentral.wrapper.core.checks import replace_different
-from decentral.wrapper.core.model import UserModel, averaged_buffers, unwrapped
+from decentral.wrapper.core.model import UserModel, averaged_buffers, parameters_in, unwrapped
 from decentral.wrapper.core.replica_groups import ReplicaGroups, create_comm
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.pace import MeasuredPace
@@ -162,7 +162,7 @@ class ElasticPeers(Peers):
             )
         if self._uses_scaler and self.gradients.is_due:
             self._check_scaler()
-        exchanges = self.exchanges(segment)
+        exchanges = self.replica.exchanges(segment)
         if exchanges and not self._has_started:
             gossips = self.algorithm.needs_topology and not segment.global_average
             if gossips or len(self._launched.processes) > 1:  # a lone worker is its own average
@@ -246,7 +246,7 @@ class ElasticPeers(Peers):
         self.wait_for(saving)
         error = saving.exception()
         lacks = self._as_tensor(self.on_any_process(error is not None))
-        lacks = self.together("saving", lambda: self.comm.mean(lacks, self.steps, counted=False))
+        lacks = self.together("saving", lambda: self.mean_of_workers(lacks))
         if isinstance(error, NotWrittenError):
             raise error
         return not self.on_any_process(bool(lacks > 0))
@@ -262,14 +262,12 @@ class ElasticPeers(Peers):
         """
         has_ended = self._as_tensor(self._rendezvous.has_ended)
         if averages and not self.algorithm.overlap:  # this would wait behind the average in flight
-            has_ended = self.replica_groups.share(
-                self.comm.mean(has_ended, self.steps, counted=False)
-            )
+            has_ended = self.replica_groups.share(self.mean_of_workers(has_ended))
         return self.on_any_process(self.comm.failure is not None or bool(has_ended > 0))
 
     def has_failed(self) -> bool:
         """Return whether a test all-reduce over all workers fails on any process of this worker."""
-        self.comm.mean(self._as_tensor(0), self.steps, counted=False)
+        self.mean_of_workers(self._as_tensor(0))
         return self.on_any_process(self.comm.failure is not None)
 
     def _as_tensor(self, value: float) -> Tensor:
@@ -400,7 +398,7 @@ class ElasticPeers(Peers):
         self.method.has_moved = None
         # The others may have frozen and unfrozen parameters at steps that this worker never sees.
         trained = {*self.model.named.values()}
-        for parameter in (p for group in self.optimizers.param_groups for p in group["params"]):
+        for parameter in parameters_in(self.optimizers.param_groups):
             parameter.requires_grad_(parameter in trained)
         self.comm.continue_from(0)
         load_extra_state(module, rest["model"])

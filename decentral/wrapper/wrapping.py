@@ -24,11 +24,7 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
-from decentral.wrapper.advice import (
-    warn_of_discarded_steps,
-    warn_of_short_second_moment,
-    warn_of_unconverted_optimizer,
-)
+from decentral.wrapper.advice import warn_of_worse_loss
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel
@@ -176,9 +172,7 @@ def wrap(
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, user_optimizers, chosen, comm, checked.topology, **common)
     if over is None:
-        warn_of_discarded_steps(chosen, checked.replica_groups)
-        warn_of_short_second_moment(chosen, model, optimizers, checked.replica_groups)
-        warn_of_unconverted_optimizer(chosen, user_optimizers.param_groups, checked.replica_groups)
+        warn_of_worse_loss(chosen, model, optimizers, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped

@@ -106,7 +106,7 @@ class UserModel:
 
     def has_changed(self, groups: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether the set of trainable parameters now differs from the averaged set."""
-        trained = {id(p) for group in groups for p in group["params"] if p.requires_grad}
+        trained = {id(p) for p in parameters_in(groups) if p.requires_grad}
         return trained != self._averaged_ids or any(p.requires_grad for p in self._excluded)
 
     @torch.inference_mode(False)
@@ -182,6 +182,11 @@ class UserModel:
         ]
         return groups.sum(fingerprints(counted, device))
 
+    def on_any_process(self, value: bool) -> bool:
+        """Return whether `value` is true on any process of this worker. All must call this."""
+        flag = torch.tensor(float(value), device=self.parameters.device)
+        return bool(self.replica_groups.sum(flag) > 0)
+
     def set_gradient(self, gradient: Tensor) -> None:
         """Set each parameter's `.grad` from the flat `gradient` [D], sharing memory if possible."""
         for parameter, shard in zip(self._parameters, self.shards(gradient), strict=True):
@@ -238,6 +243,11 @@ class UserModel:
         return [module.get_buffer(name) for module, name in self._buffers]
 
 
+def parameters_in(groups: Iterable[Mapping[str, Any]]) -> list[Any]:
+    """List the parameters of an optimizer's `groups`, or their numbers in a state dict."""
+    return [parameter for group in groups for parameter in group["params"]]
+
+
 def trained_parameters(
     module: nn.Module, groups: Sequence[Mapping[str, Any]]
 ) -> dict[str, nn.Parameter]:
@@ -248,7 +258,7 @@ def trained_parameters(
     """
     names = {id(parameter): name for name, parameter in module.named_parameters()}
     parameters: dict[str, nn.Parameter] = {}
-    for parameter in (p for group in groups for p in group["params"] if p.requires_grad):
+    for parameter in (p for p in parameters_in(groups) if p.requires_grad):
         if id(parameter) not in names:
             raise UserError(
                 f"the optimizer has a parameter of shape {tuple(parameter.shape)} that the model"

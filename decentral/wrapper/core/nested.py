@@ -9,6 +9,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from decentral.errors import UserError
+from decentral.wrapper.core.model import parameters_in
 
 KEY = "decentral_nested"  # in a state dict
 
@@ -20,7 +21,7 @@ def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
     """
     states = {
         name: {"parameters": places, "state": inner.state_dict()["state"]}
-        for name, (inner, places) in _nested(optimizers).items()
+        for name, (inner, places) in find_nested(optimizers).items()
         if inner.state
     }
     return {KEY: states} if states else {}
@@ -28,7 +29,7 @@ def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
 
 def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) -> None:
     """Restore the inner optimizers of `optimizers` from the entries of `state_of_nested`."""
-    nested = _nested(optimizers)
+    nested = find_nested(optimizers)
     for name, saved in state_dict.get(KEY, {}).items():
         inner, places = nested.get(name, (None, None))
         if inner is None or places != saved["parameters"]:
@@ -42,12 +43,7 @@ def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) 
         inner.param_groups = groups
 
 
-def inner_optimizers(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
-    """Return the optimizers inside `optimizers` that have their own state."""
-    return [inner for inner, _ in _nested(optimizers).values()]
-
-
-def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
+def find_nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
     """Find the optimizers that are attributes of `optimizers`, as in ZeroRedundancyOptimizer.
 
     Returns:
@@ -57,11 +53,7 @@ def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[
     for number, outer in enumerate(optimizers):
         for name, inner in vars(outer).items():
             if isinstance(inner, Optimizer) and inner.state is not outer.state:
-                place = {id(p): n for n, p in enumerate(_parameters(outer))}
-                places = [place.get(id(p), -1) for p in _parameters(inner)]
+                place = {id(p): n for n, p in enumerate(parameters_in(outer.param_groups))}
+                places = [place.get(id(p), -1) for p in parameters_in(inner.param_groups)]
                 found[f"{number}.{name}"] = inner, places
     return found
-
-
-def _parameters(optimizer: Optimizer) -> list[Any]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]

@@ -63,6 +63,11 @@ class ReplicaGroups(NamedTuple):
     leaders: LeaderRanks | None = None
 
     @property
+    def process(self) -> int:
+        """The index of this process in `local_ranks`."""
+        return self.local_ranks.index(dist.get_rank())
+
+    @property
     def is_first_process(self) -> bool:
         """Whether this is the first process of the first worker, which prints for all."""
         return self.number == 0 and dist.get_rank() == self.local_ranks[0]

@@ -15,7 +15,6 @@ from operator import itemgetter
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint import DefaultSavePlanner
 
@@ -23,7 +22,7 @@ from decentral.core.averaging import overlap
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError, set_existing
 from decentral.network.averaging import error_feedback
-from decentral.wrapper.core.model import UserModel, shaped_like
+from decentral.wrapper.core.model import UserModel, parameters_in, shaped_like
 from decentral.wrapper.core.position import has_begun, survives_rounding
 
 PREFIX = "decentral_"
@@ -176,8 +175,8 @@ def split(state_dict: State, groups: Sequence[State]) -> tuple[State, dict[Tenso
         The state dict without the method's entries, and those entries by parameter, with `PREFIX`
         removed from the keys.
     """
-    saved = list(chain.from_iterable(group["params"] for group in state_dict["param_groups"]))
-    parameters = list(chain.from_iterable(group["params"] for group in groups))
+    saved = parameters_in(state_dict["param_groups"])
+    parameters = parameters_in(groups)
     if len(saved) != len(parameters):
         raise UserError(f"the state has {len(saved)} parameters, the optimizer {len(parameters)}")
     states: State = {number: {} for number in saved}
@@ -197,7 +196,7 @@ def process_suffix(model: UserModel) -> str:
 
     `torch.distributed.checkpoint` would take tensors with one name for copies of each other.
     """
-    return f"_of_{model.replica_groups.local_ranks.index(dist.get_rank())}"
+    return f"_of_{model.replica_groups.process}"
 
 
 @cache

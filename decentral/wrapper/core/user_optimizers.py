@@ -11,8 +11,8 @@ from decentral.errors import UserError
 from decentral.training.model.flat_model import local
 from decentral.wrapper.core import bypass
 from decentral.wrapper.core.collectives import Collectives
-from decentral.wrapper.core.model import UserModel
-from decentral.wrapper.core.nested import inner_optimizers, load_nested, state_of_nested
+from decentral.wrapper.core.model import UserModel, parameters_in
+from decentral.wrapper.core.nested import find_nested, load_nested, state_of_nested
 
 
 def innermost(optimizer: Any) -> Any:
@@ -74,7 +74,7 @@ class UserOptimizers:
     @property
     def nested(self) -> list[torch.optim.Optimizer]:
         """The inner optimizers whose state `state` omits, as in ZeroRedundancyOptimizer."""
-        return inner_optimizers(self._optimizers)
+        return [inner for inner, _ in find_nested(self._optimizers).values()]
 
     @property
     def accumulates(self) -> bool:
@@ -85,7 +85,7 @@ class UserOptimizers:
     def sparse_parameters(self) -> set[Tensor]:
         """Return the parameters whose optimizer requires sparse gradients."""
         sparse = [each for each in self._optimizers if isinstance(each, torch.optim.SparseAdam)]
-        return {p for each in sparse for group in each.param_groups for p in group["params"]}
+        return {p for each in sparse for p in parameters_in(each.param_groups)}
 
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:
@@ -170,7 +170,7 @@ class UserOptimizers:
         not exist yet, a copy of the parameter, its initial value, is returned.
         """
         free = [each for each in self._optimizers if is_schedule_free(each)]
-        state_of = {p: each.state for each in free for g in each.param_groups for p in g["params"]}
+        state_of = {p: each.state for each in free for p in parameters_in(each.param_groups)}
         pairs = [(p, state_of[p].get(p, {}).get("z")) for p in parameters if p in state_of]
         return [p.detach().clone() if z is None else z for p, z in pairs]
 
@@ -210,7 +210,7 @@ class UserOptimizers:
             current_groups = optimizer.param_groups
             groups = state_dict["param_groups"][start : start + len(current_groups)]
             start += len(current_groups)
-            numbers = [number for group in groups for number in group["params"]]
+            numbers = parameters_in(groups)
             state = {n: state_dict["state"][n] for n in numbers if state_dict["state"].get(n)}
             optimizer.load_state_dict({"state": state, "param_groups": groups})
             # torch makes new groups, but schedulers and the user hold the old ones.

@@ -3,32 +3,13 @@
 `Peers` calls these functions at the next step, on all workers at once.
 """
 
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
 
 from decentral.core.synchronous import SynchronousReplica
-from decentral.network.peer import PeerComm
-from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel
-
-
-def make_equal(
-    trained: Sequence[Tensor],
-    new: Sequence[Tensor],
-    comm: PeerComm,
-    model: UserModel,
-    step: int,
-) -> None:
-    """Make parameters equal on all workers where they differ. All workers must call this.
-
-    Parameters in `trained` have been trained so far, and are averaged. Parameters in `new` have
-    not, and are copied from the first worker, as in `wrap`.
-    """
-    replace_different(trained, partial(comm.mean, step=step, counted=False), comm, model, step)
-    replace_different(new, partial(comm.copy_of, root=0, step=step), comm, model, step)
 
 
 def parts_by_parameter(

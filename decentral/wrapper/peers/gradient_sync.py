@@ -14,7 +14,7 @@ from decentral.network.peer import PeerComm
 from decentral.utils.messages import say
 from decentral.wrapper.core.backward import BackwardHooks, unwatch
 from decentral.wrapper.core.checks import have_same_gradients
-from decentral.wrapper.core.model import UserModel
+from decentral.wrapper.core.model import UserModel, parameters_in
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.mean_gradient import MeanGradient
 
@@ -153,7 +153,7 @@ class GradientSync:
             )
 
     def _parameters(self) -> list[Tensor]:
-        return [p for group in self._worker.optimizers.param_groups for p in group["params"]]
+        return parameters_in(self._worker.optimizers.param_groups)
 
     def _notice_backward(self) -> None:
         # Averaging an accumulated sum again is correct: the mean of a mean is that mean.

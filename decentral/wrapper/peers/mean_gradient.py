@@ -159,8 +159,7 @@ class MeanGradient:
         """
         found = replica.comm.left_out is not None
         if self._model.replica_groups.local_ranks[1:]:
-            flag = torch.tensor(float(found), device=replica.x.device)
-            found = bool(self._model.replica_groups.sum(flag) > 0)
+            found = self._model.on_any_process(found)
         self._finite_mean = None
         if found:
             self._has_overflowed = True

@@ -43,7 +43,7 @@ class ReshardingRepair(Repair):
 
     def __init__(self, workers: Sequence[int], model: UserModel, optimizers: UserOptimizers):
         super().__init__(workers, model.layout.name_at)
-        self._sum, self._optimizers = model.replica_groups.sum, optimizers
+        self._model, self._optimizers = model, optimizers
 
     def __call__(self, replica: SynchronousReplica) -> None:
         """Recover workers that the last average excluded because their models were not finite.
@@ -51,7 +51,7 @@ class ReshardingRepair(Repair):
         All processes of this worker must call this, because they reshard the optimizer state.
         """
         found = replica.comm.left_out is not None or replica.comm.masked is not None
-        if self._sum(torch.tensor(float(found), device=replica.x.device)) > 0:
+        if self._model.on_any_process(found):
             with self._optimizers.exchanging():
                 super().__call__(replica)
 

@@ -27,12 +27,17 @@ from decentral.topology import Topology
 from decentral.training.model.flat_model import copy_tensors, local
 from decentral.training.recovery import change_workers
 from decentral.utils.messages import say
-from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
+from decentral.wrapper.core.checks import (
+    check_arguments,
+    check_first_step,
+    find_different,
+    replace_different,
+)
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State, save_copies_from_first_rank
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
-from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
+from decentral.wrapper.peers.changes import carry_over, parts_by_parameter
 from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.gradient_sync import GradientSync
 from decentral.wrapper.peers.in_pieces import average_in_pieces, has_pieces
@@ -236,9 +241,9 @@ class Peers(Strategy):
 
         In a step without an exchange, only the processes of this worker are considered.
         """
-        flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
         if self._is_alone_in_step():
-            return bool(self.replica_groups.sum(flag) > 0)
+            return self.model.on_any_process(found_inf)
+        flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
         self.skipped.announce_exchange(self.steps)
         return bool(self.mean_of_all(flag) > 0)
 
@@ -246,7 +251,7 @@ class Peers(Strategy):
         """Return whether other workers exist but the next step has no exchange with them."""
         if self.is_new or self.comm.n == 1 or self.algorithm.rule.overlaps:
             return False
-        return not self.exchanges(self.next_segment())
+        return not self.replica.exchanges(self.next_segment())
 
     def _begin_run(self) -> None:
         """Compare the workers' first weights and gradients, and reset the method's state."""
@@ -284,7 +289,7 @@ class Peers(Strategy):
         replica = self.replica
         rule = self.algorithm.rule
         self.comm.start_deferred()
-        exchanges = self.exchanges(segment)
+        exchanges = self.replica.exchanges(segment)
         if exchanges:
             self.skipped.announce_exchange(step)
         has_outer_step = segment.global_average and self.algorithm.outer is not None
@@ -371,10 +376,6 @@ class Peers(Strategy):
             replica.repair_and_anchor(step, has_averaged=False)
         self.model.scatter(parameters=needs_copy)
 
-    def exchanges(self, segment: Segment) -> bool:
-        """Return whether workers communicate in the one step that `segment` describes."""
-        return self.replica.exchanges(segment)
-
     def _start_next_average(self) -> None:
         """Start sending the model for the next step, if the method averages before its gradient."""
         # After a global average, the schedule first needs the learning rate of the next step.
@@ -445,8 +446,15 @@ class Peers(Strategy):
         trained = [p for name, p in model.named.items() if starts_anew or name not in now]
         trained += self.optimizers.remembered_models(trained)
         new = [p for name, p in now.items() if name not in model.named]
+
+        def make_equal() -> None:
+            """Average the `trained` parameters. Copy the `new` ones from the first worker."""
+            of_first = partial(self.comm.copy_of, root=0, step=self.steps)
+            replace_different(trained, self.mean_of_workers, self.comm, model, self.steps)
+            replace_different(new, of_first, self.comm, model, self.steps)
+
         self.comm.expect_parameters(parameters_hash(now))
-        self.together("parameters", lambda: make_equal(trained, new, self.comm, model, self.steps))
+        self.together("parameters", make_equal)
         parts = parts_by_parameter(old, model)
         model.average_only(now)
         self.skipped.watch(model)
@@ -535,11 +543,9 @@ class Peers(Strategy):
 
         def measure() -> float:
             x, counted = self.replica.x, self.model.counted
-            mean = self.comm.mean(x, self.steps, counted=False)
+            mean = self.mean_of_workers(x)
             square = self.replica_groups.sum(squared_distance(x[counted], mean[counted]))
-            return float(
-                self.replica_groups.share(self.comm.mean(square, self.steps, counted=False))
-            )
+            return float(self.replica_groups.share(self.mean_of_workers(square)))
 
         return math.sqrt(self.together("distance", measure))
 
@@ -564,7 +570,7 @@ class Peers(Strategy):
         """
 
         def exchange() -> list[Tensor]:
-            mean = partial(self.comm.mean, step=self.steps, counted=False)
+            mean = self.mean_of_workers
             of_buffers, n = self.replica.buffer_averages.mean, self.comm.n
             pairs = zip(self.model.flat, local, strict=True)
             return [
@@ -583,15 +589,18 @@ class Peers(Strategy):
                 return [], []
             shards = self.replica_groups.shards(different)
             local = shards.collect(different, shards.empty())  # a copy may be in host memory
-            mean = self.comm.mean(local.to(self.replica.x.device), self.steps, counted=False)
+            mean = self.mean_of_workers(local.to(self.replica.x.device))
             return different, shards.shards(mean.to(local.device))
 
         return self.together("averaged", exchange) if tensors else ([], [])
 
+    def mean_of_workers(self, value: Tensor) -> Tensor:
+        """Return the mean of `value` over the workers, without adding to `bytes_sent`."""
+        return self.comm.mean(value, self.steps, counted=False)
+
     def mean_of_all(self, value: Tensor) -> Tensor:
         """Return the mean of `value` over all processes of all workers."""
-        of_workers = partial(self.comm.mean, step=self.steps, counted=False)
-        return self.replica_groups.mean_of_all(value, of_workers)
+        return self.replica_groups.mean_of_all(value, self.mean_of_workers)
 
     def together[T](self, purpose: str, exchange: Callable[[], T]) -> T:
         """Run the collective `exchange`, and return its result.

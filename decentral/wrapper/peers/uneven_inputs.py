@@ -14,7 +14,6 @@ import torch
 
 from decentral.core.method import next_segment
 from decentral.errors import UserError
-from decentral.network.peer import PeerComm
 from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.peers.skipped_steps import only_averages_models
 
@@ -24,27 +23,30 @@ class JoinStatus(NamedTuple):
 
     Attributes:
         anyone: Whether any worker has a batch for the step.
-        everyone: Whether all workers have one.
         steps: The maximum number of steps that a worker has completed.
         lr: The learning rate of the workers that have a batch.
     """
 
     anyone: bool
-    everyone: bool
     steps: int
     lr: float
 
 
-def _gather_status(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float) -> JoinStatus:
+def _gather_status(peers: Peers, step: int, has_batch: bool, steps: int) -> JoinStatus:
     """All-reduce the workers' reports of whether they still have a batch for `step`.
 
-    `has_batch`, `steps` (the number completed) and the learning rate `lr` are this worker's report.
+    `has_batch`, `steps` (the number completed) and the learning rate are this worker's report.
     """
+    comm = peers.comm
+    lr = peers.replica.lr
     local = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
     values = torch.tensor(local, dtype=torch.float64, device=comm.transport.device)
     with comm.doing("join"):
         anyone, everyone, most, highest = comm.minimum(values, step, counted=False).tolist()
-    return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
+    status = JoinStatus(anyone < 0, int(-most), -highest)
+    if status.anyone and not everyone:
+        _check_missing_batch(peers)
+    return status
 
 
 @contextmanager
@@ -73,8 +75,7 @@ def join(peers: Peers) -> Iterator[None]:
 def _announce_batch(peers: Peers) -> None:
     """Report to the other workers that this one has a batch, if they exchange in this step."""
     if _gathers_status_at(peers, peers.steps):
-        status = _gather_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
-        _check_missing_batch(peers, status)
+        status = _gather_status(peers, peers.steps, True, peers.steps)
         peers.replica.lr_of_all = status.lr
 
 
@@ -84,8 +85,7 @@ def _take_part(peers: Peers) -> None:
     finished = peers.steps
     while True:
         step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
-        status = _gather_status(peers.comm, step, False, finished, peers.replica.lr)
-        _check_missing_batch(peers, status)
+        status = _gather_status(peers, step, False, finished)
         while peers.steps < (step if status.anyone else status.steps):
             peers.run_step(peers.next_segment(), skips=True)
         if not status.anyone:
@@ -102,13 +102,11 @@ def _gathers_status_at(peers: Peers, step: int) -> bool:
     """
     if peers.position.has_unreported_average:
         return True
-    return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
+    return peers.replica.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 
 
-def _check_missing_batch(peers: Peers, status: JoinStatus) -> None:
-    """Raise UserError if only some workers have a batch for the first step, or for the warm-up."""
-    if status.everyone or not status.anyone:
-        return
+def _check_missing_batch(peers: Peers) -> None:
+    """Raise UserError in the first step and the warm-up, where no worker may lack a batch."""
     if peers.is_new:
         raise UserError("each worker needs at least one batch before the first step")
     if peers.replica.is_warmup(peers.steps):

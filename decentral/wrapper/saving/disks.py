@@ -39,7 +39,8 @@ def find_disks(path: Path, place: Place, timeout_s: float) -> tuple[str, Disks]:
     number = 0
     with suppress(OSError, ValueError):  # the writer thread reports these errors later
         (path / f"parts-{mark}").mkdir(parents=True)
-        number = _read_metadata(path).get("number", 0)
+        if (found := find(path)) is not None:
+            number = found[1].get("number", 0)
     try:
         marks, numbers, places = zip(*gather([mark, number, place], timeout_s), strict=True)
         # If a file system shows a marker late, its disk gets two keepers, which is harmless.
@@ -140,11 +141,6 @@ def find_source(path: Path, peers: Peers, needs_all: bool = False) -> Source | N
     return Source(path, folder, metadata, *chosen, lost)
 
 
-def _read_metadata(path: Path) -> dict[str, Any]:
-    """Return the contents of checkpoint.json at `path`, or {} if there is no checkpoint."""
-    return (find(path) or (path, {}))[1]
-
-
 def _newest(path: Path, by_rank: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the newest checkpoint metadata in `by_rank`, or {} if no rank has a checkpoint.
 
@@ -153,16 +149,18 @@ def _newest(path: Path, by_rank: list[dict[str, Any]]) -> dict[str, Any]:
     """
     number = max((metadata.get("number", 0) for metadata in by_rank if metadata), default=0)
     newest = {r: a for r, a in enumerate(by_rank) if a and a.get("number", 0) == number}
-    first = next(iter(newest), None)
+    if not newest:
+        return {}
+    first = min(newest)
     for rank, metadata in newest.items():
-        if first is not None and metadata != newest[first]:
+        if metadata != newest[first]:
             raise UserError(
                 f"all processes must load the same checkpoint, but rank {first} has one of step"
                 f" {newest[first].get('steps', 'unknown')}, and rank {rank} another, of step"
                 f" {metadata.get('steps', 'unknown')}; instead of {path}, give a folder that one"
                 " call of save has written on all machines"
             )
-    return {} if first is None else newest[first]
+    return newest[first]
 
 
 def _places_of(metadata: Mapping[str, Any], *workers: int) -> set[Place]:

@@ -171,7 +171,7 @@ class Unfinished:
         """
         # Keep a part that was reported as written: another disk may have committed the checkpoint.
         if self.disks.store is None or not is_written:
-            shutil.rmtree(folder, ignore_errors=True)  # frees space for the marker file
+            _remove(folder)  # frees space for the marker file
         with suppress(OSError):
             self._failed.touch()
         if self.disks.store is not None:
@@ -215,7 +215,7 @@ def write_alone(
     write_metadata(path, metadata)
     for older in path.glob(f"parts-*/worker-{worker}"):
         if older.parent != parts:
-            shutil.rmtree(older, ignore_errors=True)
+            _remove(older)
             with suppress(OSError):  # another worker's part is still there
                 older.parent.rmdir()
 

@@ -16,7 +16,7 @@ from decentral.errors import UserError
 from decentral.tasks.compiled import plain_name
 from decentral.training.model.flat_model import local
 from decentral.utils.states import load_safely
-from decentral.wrapper.core.model import shaped_like
+from decentral.wrapper.core.model import parameters_in, shaped_like
 from decentral.wrapper.core.state import PREFIX
 from decentral.wrapper.peers.peers import Peers
 
@@ -83,7 +83,7 @@ def state_of(module: nn.Module, peers: Peers) -> tuple[dict[str, Tensor], dict[s
     state = peers.state()
     param_groups = peers.optimizers.param_groups
     others: dict[str, dict[str, Any]] = {}
-    for parameter in (p for group in param_groups for p in group["params"]):
+    for parameter in parameters_in(param_groups):
         name = names[parameter]
         others[name] = {}
         for key, value in state.get(parameter, {}).items():

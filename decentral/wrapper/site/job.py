@@ -6,8 +6,6 @@ The run assigns the site's batches, sets its learning rate, and ends its trainin
 from collections.abc import Iterator
 from typing import Any
 
-import torch
-
 from decentral.errors import UserError
 from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source, epoch_order
 from decentral.wrapper.core.mean import Mean
@@ -21,10 +19,8 @@ def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iter
     The site claims blocks of samples in the bucket, so that sites train on different data. If
     `same_batch` is True, all processes of the site receive the same batches.
     """
-    ranks = site.replica_groups.local_ranks
-    processes, process = (
-        (1, 0) if same_batch else (len(ranks), ranks.index(torch.distributed.get_rank()))
-    )
+    groups = site.replica_groups
+    processes, process = (1, 0) if same_batch else (len(groups.local_ranks), groups.process)
     size = data.batch_size
     places: list[int] = []
     order, known = None, 0  # the sample order of one epoch, and that epoch

@@ -167,8 +167,7 @@ class SiteStrategy(Strategy):
             )
 
     def _skip_on_overflow(self, found_inf: bool) -> bool:
-        flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
-        return bool(self.replica_groups.mean(flag) > 0)
+        return self.model.on_any_process(found_inf)
 
     def _begin_run(self) -> None:
         """Check that the model's parameters were not replaced after `wrap`."""

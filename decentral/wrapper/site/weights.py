@@ -69,8 +69,7 @@ class SiteWeights:
         copies = model.reshards or not is_plain
         if copies:
             model.gather(buffers=False)
-        self._tensors = [model.parameters] if copies else [p.detach().view(-1) for p in parameters]
-        self._stops = [*accumulate(map(len, self._tensors))]
+        self.use([model.parameters] if copies else [p.detach() for p in parameters])
         yield
         if copies:
             model.scatter(buffers=False)
