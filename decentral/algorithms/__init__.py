@@ -129,13 +129,14 @@ def describe() -> list[dict[str, str]]:
     for name, preset in PRESETS.items():
         parameters = signature(preset).parameters.values()
         algorithm = preset(**typical(preset))
+        rule = algorithm.rule
         averages = algorithm.schedule.averages
-        state_tensors = len((algorithm.outer or algorithm.rule.keeps).remembers)
-        sends = [algorithm.rule.sends] if algorithm.needs_topology or not averages else []
+        state_tensors = len((algorithm.outer or rule.keeps).remembers)
+        sends = [rule.sends] if algorithm.needs_topology or not averages else []
         if algorithm.schedule.groups is not None:
             sends.append("all-reduce of D within a group")
         if averages:
-            floats = algorithm.rule.sends.removesuffix(" to each neighbour")
+            floats = rule.sends.removesuffix(" to each neighbour")
             sends.append(f"all-reduce of {floats} at a global average")
         rows.append(
             {
@@ -145,12 +146,10 @@ def describe() -> list[dict[str, str]]:
                     p.name if p.default is p.empty else f"{p.name}={p.default}" for p in parameters
                 ),
                 "equation": _equation(algorithm),
-                "source": algorithm.source or algorithm.rule.source,
+                "source": algorithm.source or rule.source,
                 "sends": "; ".join(sends),
-                "requires": (algorithm.rule.requires or "nothing")
-                if algorithm.needs_topology
-                else "nothing",
-                "holds": algorithm.rule.keeps.holds
+                "requires": (rule.requires or "nothing") if algorithm.needs_topology else "nothing",
+                "holds": rule.keeps.holds
                 or {0: "nothing", 1: "D"}.get(state_tensors, f"{state_tensors} D"),
             }
         )

@@ -257,7 +257,7 @@ def local(schedule: Schedule, source: str, outer: Outer | None = None) -> Algori
 def parallel(bits: MessageBits | None) -> Algorithm:
     """Build the method whose workers average their gradients, optionally in `bits` bits."""
     rule = Parallel() if bits is None else QuantizedParallel(bits)
-    return Algorithm(rule, Averaging.NOBODY, Never())
+    return Algorithm(rule, Averaging.NOBODY)
 
 
 def steps_of_warmup(warmup: int | float, steps: int) -> int:

@@ -18,7 +18,6 @@ from decentral.config.options import UnknownOption, bind, call_chosen
 from decentral.config.schema import Config, TopologyConfig
 from decentral.config.user_code import call_named, import_function
 from decentral.core.rule import Requirement, StepRule
-from decentral.core.schedules import Never
 from decentral.errors import UserError
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits
@@ -244,4 +243,4 @@ def _preset(name: str, options: dict[str, Any]) -> Algorithm:
 def _method_of(rule: StepRule | AsynchronousRule) -> Algorithm:
     has_neighbours = getattr(rule, "requires", "not set") is not None
     between = Averaging.NEIGHBOURS if has_neighbours else Averaging.NOBODY
-    return Algorithm(rule, between, Never())
+    return Algorithm(rule, between)

@@ -3,7 +3,6 @@
 from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
-from decentral.core.schedules import Never
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
 
 
@@ -24,4 +23,4 @@ class Alone(AsynchronousRule):
 
 def through_bucket(method: Algorithm) -> Algorithm:
     """Wrap `method` as an asynchronous algorithm whose workers exchange only through a bucket."""
-    return Algorithm(Alone(method), Averaging.NOBODY, Never(), name=method.name)
+    return Algorithm(Alone(method), Averaging.NOBODY, name=method.name)

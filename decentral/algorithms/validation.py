@@ -582,12 +582,13 @@ def hook_errors(task: Task, algorithm: Algorithm) -> Iterator[str]:
 
 def task_errors(config: Config, task: Task) -> Iterator[str]:
     """Yield conflicts between the config and the task's model and data."""
+    uses_fsdp = config.engine == "ray" and config.ray.uses_fsdp
     if task.metrics and not task.held_out and config.task.validation is None:
         yield (
             f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
             " give the Task `test`, or set task.validation"
         )
-    if task.evaluate is not None and config.engine == "ray" and config.ray.uses_fsdp:
+    if task.evaluate is not None and uses_fsdp:
         yield f"task: `evaluate` needs a whole model, which FSDP shards; {WITHOUT_FSDP}"
     if config.record.train_samples is not None and (task.solve or task.optimum is not None):
         yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
@@ -606,7 +607,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             yield "task.sampling: the loader's sampler draws the samples; remove one of the two"
         if config.weighting == "samples":
             yield "weighting: all workers draw from the loader's sampler; use equal"
-    if config.engine == "ray" and config.ray.uses_fsdp:
+    if uses_fsdp:
         for error in _fsdp_task_errors(task):
             yield f"{error}; {WITHOUT_FSDP}"
     elif config.engine == "ray" and config.ray.processes_per_worker > 1:

@@ -17,7 +17,7 @@ from decentral.algorithms.rules.scaffold import Scaffold
 from decentral.algorithms.schedules import AtRandom, Hierarchical, PostLocal, QuadraticRule
 from decentral.config.options import call_chosen
 from decentral.config.types import StepsOrShare
-from decentral.core.schedules import Every, Never
+from decentral.core.schedules import Every
 from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
 from decentral.network.codecs.quantization import MessageBits
@@ -154,7 +154,7 @@ def streaming_diloco(
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")
     rule = OuterSteps(step, period, fragments, delay, keep, codec)
-    return Algorithm(rule, Averaging.NOBODY, Never())
+    return Algorithm(rule, Averaging.NOBODY)
 
 
 def sparseloco(
@@ -178,4 +178,4 @@ def sparseloco(
     rule.equation = "e <- decay e + phi - theta;  phi <- phi - lr mean Q(e);  e <- e - Q(e)"
     rule.sends = "density D / fragments numbers of 14 bits to all, every period / fragments steps"
     source = "Sarfi et al. 2025, arXiv 2508.15706"
-    return Algorithm(rule, Averaging.NOBODY, Never(), source=source)
+    return Algorithm(rule, Averaging.NOBODY, source=source)

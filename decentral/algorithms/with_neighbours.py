@@ -36,7 +36,7 @@ from decentral.algorithms.schedules import Adaptive, ConsensusControl
 from decentral.config.options import call_chosen
 from decentral.config.types import StepsOrShare
 from decentral.core.adapt_then_combine import AdaptThenCombine
-from decentral.core.schedules import Every, Never
+from decentral.core.schedules import Every
 from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.training.interfaces import Outer
@@ -236,7 +236,6 @@ def noloco(
     Take it when all-reduces are too slow even for DiLoCo, with the topology random_matchings. The
     default `keep` is 0.5 with a `delay`, and otherwise 0.
     """
-    keep = default_keep(delay) if keep is None else keep
     outer = diloco_step(lr, momentum, nesterov=False)
     outer.equation = "m <- beta m + lr (W theta - phi);  phi <- phi + m;  theta <- phi"
     source = "Kolehmainen et al. 2025, arXiv 2506.10911"
@@ -257,7 +256,6 @@ def gasloc(
     Take it when workers must keep the same few neighbours. The default `keep` is 0.5 with a
     `delay`, and otherwise 0.
     """
-    keep = default_keep(delay) if keep is None else keep
     outer = GASLoC(lr, momentum)
     source = "Cagnasso et al. 2026, arXiv 2606.11081"
     return _between_neighbours(outer, (1.0, momentum), period, fragments, delay, keep, wire, source)
@@ -269,7 +267,7 @@ def _between_neighbours(
     period: int,
     fragments: int,
     delay: int,
-    keep: float,
+    keep: float | None,
     wire: dict[str, Any] | None,
     source: str,
 ) -> Algorithm:
@@ -279,6 +277,7 @@ def _between_neighbours(
     only used to check that the workers reach consensus. `wire` is the config of the codec, and
     `source` cites the paper. The other arguments are passed to `OuterSteps`.
     """
+    keep = default_keep(delay) if keep is None else keep
     codec = None if wire is None else call_chosen(WIRE, wire, "algorithm.wire", "wire")
     rule = OuterSteps(outer, period, fragments, delay, keep, codec, neighbours=True)
     rule.mixing_momentum = (*mixing, keep)
@@ -317,7 +316,7 @@ def zo_sgd(directions: PositiveInt = 10, mu: Positive = 1e-3) -> Algorithm:
 
     Take it when the model has no gradient, or almost nothing can be sent.
     """
-    return Algorithm(ZerothOrder(directions, mu), Averaging.NOBODY, Never())
+    return Algorithm(ZerothOrder(directions, mu), Averaging.NOBODY)
 
 
 def cbo(
@@ -333,4 +332,4 @@ def cbo(
     Take it for models with few parameters and losses with many minima.
     """
     rule = ConsensusBased(alpha, drift, noise, anisotropic, spread, neighbours)
-    return Algorithm(rule, Averaging.NEIGHBOURS if neighbours else Averaging.NOBODY, Never())
+    return Algorithm(rule, Averaging.NEIGHBOURS if neighbours else Averaging.NOBODY)

@@ -131,7 +131,7 @@ class OuterSteps(StepRule):
         )
 
     def is_local(self, step: int) -> bool:
-        return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
+        return all(self._fragment(step, lag) is None for lag, _ in self._actions)
 
     def clips_at(self, step: int) -> bool:
         return self.sends_changes and self._fragment(step, 0) is not None
