@@ -40,7 +40,7 @@ class Codec(NamedTuple):
 
 
 def advise_bits(
-    cluster: Cluster, size: float, codec: Codec, hidden_s: float, averages: float = 1
+    cluster: Cluster, size: float, codec: Codec, hidden_s: float, averages: float
 ) -> Advice:
     """Estimate the step time of DDP with gradients quantized by `compress_gradients`.
 

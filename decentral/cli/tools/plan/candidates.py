@@ -117,15 +117,6 @@ class Candidate:
         return {"network.overlap": True} if self.ddp_overlap else {}
 
     @property
-    def every(self) -> int:
-        """The number of steps between consecutive global averages; 0 if there are none.
-
-        If the model is averaged in several fragments, this is the period divided by their number.
-        """
-        period = 1 if self.method == "parallel_sgd" else self.period or 0
-        return period // self.fragments
-
-    @property
     def topology_name(self) -> str:
         """The topology's name for display; for a graph file, its name without the folder."""
         return "" if self.topology is None else Path(self.topology).name

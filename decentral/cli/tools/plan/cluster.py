@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cli.tools.plan.options import ClusterOptions
+from decentral.cli.tools.plan.options import ClusterOptions, option_of
 from decentral.errors import UserError
 from decentral.topology import read
 from decentral.topology.timing.clock import Clock
@@ -69,8 +69,10 @@ class Cluster:
                 raise UserError(message, option_of(one))
         keys = {"compute_ms", "latency_ms", "bandwidth_gbps", "all_reduce_gbps"}
         network = options.model_dump(include=keys, exclude_none=True)
-        graph = None if file is None else read(file, "--cluster", n, both_ways=True)
-        if file is not None and graph is not None:
+        graph = path = None
+        if file is not None:
+            graph = read(file, "--cluster", n, both_ways=True)
+            path = str(file.absolute())
             measured = (
                 {"compute_ms"} if options.all_reduce_ms else {"compute_ms", "all_reduce_gbps"}
             )
@@ -112,7 +114,6 @@ class Cluster:
                 message = "must be longer than the latencies that it includes"
                 raise UserError(message, "--all-reduce-ms")
             network["all_reduce_gbps"] = 2 * size * (n - 1) / n * 8e-6 / sending_ms
-        path = None if file is None else str(file.absolute())
         return cls(n, network["compute_ms"] * 1e-3, network, path, options.send_early)
 
 
@@ -130,8 +131,3 @@ def count_workers(options: ClusterOptions) -> int:
         option = "--workers" if file is None else "--cluster"
         raise UserError(f"a plan is for at least 2 workers; got {n}", option)
     return n
-
-
-def option_of(key: str) -> str:
-    """Return the command-line option for a field name: `--compute-ms` for `compute_ms`."""
-    return f"--{key.replace('_', '-')}"

@@ -195,15 +195,16 @@ def estimate(
     }
     experiment = build(load(config, candidate.network), topology)
     make_clock = _clock_factory(experiment, cluster, size if planned is None else planned)
-    name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
-    period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
+    traced = candidate
+    if candidate.method == "gossip_aga":
+        traced = replace(candidate, method="gossip_pga", period=AGA_MEAN_PERIOD)
+    period = traced.period
     itemsize, buffers = DTYPES[dtype].itemsize, 0
     if isinstance(planned, Experiment):
         buffers = planned.message_size // itemsize - planned.parameters
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
         cost_on = partial(_asynchronous, experiment, size=size + buffers * itemsize)
     else:
-        traced = replace(candidate, method=name, period=period)
         events_at = partial(events_of, traced, workers=n, size=size, dtype=dtype, buffers=buffers)
         cost_on = partial(_synchronous, events_at, period, topology)
     step_s, sent = cost_on(make_clock())
@@ -221,7 +222,7 @@ def estimate(
     if candidate.method == "parallel_sgd":
         transient = Transient(0.0, 0.0)
     else:
-        transient = topologies.transient_steps(norm, n, period, graphs).get(name)
+        transient = topologies.transient_steps(norm, n, period, graphs).get(traced.method)
     total_s = step_s(*ALL_PARTS)
 
     @cache

@@ -128,7 +128,8 @@ def seconds_of_step(candidate: Candidate, clock: Clock, size: float) -> float:
     `size` is the size of the model as it is sent, in bytes.
     """
     hosts = len(clock.now)
-    every, delay = candidate.every, candidate.delay
+    every = (candidate.period or 1) // candidate.fragments  # steps between global averages
+    delay = candidate.delay
     cycle = every * math.ceil((2 * delay + 1) / every)
     first = 2 * cycle if delay else 0  # without a delay, all cycles are equal
     return mean_step_s(clock, lambda step: events_of(candidate, step, hosts, size), first, cycle)

@@ -104,4 +104,9 @@ def checked_options(**values: Any) -> PlanOptions:
         return PlanOptions(**values)
     except ValidationError as error:
         key, rule = next(iter(broken_rules(error).items()))
-        raise UserError(rule, "--" + key.partition(".")[0].replace("_", "-")) from None
+        raise UserError(rule, option_of(key.partition(".")[0])) from None
+
+
+def option_of(key: str) -> str:
+    """Return the command-line option for a field name: `--compute-ms` for `compute_ms`."""
+    return f"--{key.replace('_', '-')}"

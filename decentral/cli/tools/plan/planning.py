@@ -23,7 +23,7 @@ from decentral.cli.tools.plan.candidates import (
     overlapped,
     quantized,
 )
-from decentral.cli.tools.plan.cluster import Cluster, count_workers, option_of
+from decentral.cli.tools.plan.cluster import Cluster, count_workers
 from decentral.cli.tools.plan.estimate import Estimate, estimate, rank, topology_of
 from decentral.cli.tools.plan.language_models import (
     HostEstimate,
@@ -33,7 +33,7 @@ from decentral.cli.tools.plan.language_models import (
     rank_for_hosts,
     sent_as,
 )
-from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
+from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work, option_of
 from decentral.cli.tools.plan.search import Found, Search, Target, config_of
 from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, TIME_TOLERANCE, mildest
 from decentral.config.reading import find_files, load, override, to_yaml
@@ -78,7 +78,6 @@ class Plan:
     Attributes:
         cluster: The workers and their links.
         size: The size of the model, in bytes.
-        codec_s: The time that a worker spends on the codec for each average.
         work: The length of the training and the kind of data.
         estimates: The estimates of all candidates, the best first.
         best: The user's config with the keys of the best candidate, if there is a task.
@@ -89,7 +88,6 @@ class Plan:
 
     cluster: Cluster
     size: int
-    codec_s: float
     work: Work
     estimates: list[Estimate]
     best: dict[str, Any] | None = None
@@ -156,8 +154,7 @@ class HostPlan:
     def json(self) -> dict[str, Any]:
         """Return the whole plan in JSON types."""
         candidate = "method", "period", "fragments", "delay", "code", "outer", "bits"
-        names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported"
-        names += ("seconds_to_loss",)
+        names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported", "seconds_to_loss"
         return {
             **_pick(self.options, "hosts", "gpus_per_host", "wan_gbps", "dtype"),
             "latency_ms": self.cluster.network["latency_ms"],
@@ -248,7 +245,7 @@ def _plan(options: PlanOptions) -> Plan:
         late = estimates_of(overlapped(plain.candidate))
         estimates += [e for e in late if e.discounted_step_s < forms[chosen].discounted_step_s]
     ranked = rank(estimates)
-    result = Plan(cluster, size, codec_s, options, ranked)
+    result = Plan(cluster, size, options, ranked)
     if options.task is None:
         return result
     if target is None:

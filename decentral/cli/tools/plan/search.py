@@ -162,7 +162,7 @@ def race[A: Hashable](
     Returns:
         The last progress of each arm.
     """
-    latest: dict[A, ArmProgress] = {arm: ArmProgress() for arm in arms}
+    latest: dict[A, ArmProgress] = {}
     alive, dropped = list(arms), list[A]()
     while alive:
         latest.update(zip(alive, advance(alive, budget_s), strict=True))
@@ -174,7 +174,7 @@ def race[A: Hashable](
         unevaluated = [arm for arm in running if latest[arm].shortfall is None]
         evaluated = [arm for arm in running if latest[arm].shortfall is not None]
         evaluated.sort(key=lambda arm: latest[arm].shortfall or 0.0)
-        keep = max(MIN_ARMS - len(unevaluated), math.ceil(len(evaluated) / 2), 0)
+        keep = max(MIN_ARMS - len(unevaluated), math.ceil(len(evaluated) / 2))
         dropped += evaluated[keep:]
         alive = evaluated[:keep] + unevaluated
         if not alive:
@@ -336,17 +336,19 @@ def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
 def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
     """Summarize a search, given the latest progress of each of its training runs.
 
+    The runs of a candidate and learning rate must be in the order of their seeds.
+
     Returns:
         Each candidate's result at its best learning rate, the best first, and the total number of
         steps of all runs.
     """
-    runs: dict[tuple[Candidate, float], dict[int, ArmProgress]] = {}
+    runs: dict[tuple[Candidate, float], list[ArmProgress]] = {}
     for arm, progress in latest.items():
-        runs.setdefault((arm.candidate, arm.lr), {})[arm.seed] = progress
+        runs.setdefault((arm.candidate, arm.lr), []).append(progress)
     best: dict[Candidate, Found] = {}
     for (candidate, lr), seeds in runs.items():
-        times = tuple(seeds[seed].reached_s for seed in sorted(seeds))
-        steps = max(progress.steps for progress in seeds.values())
+        times = tuple(progress.reached_s for progress in seeds)
+        steps = max(progress.steps for progress in seeds)
         found = Found(candidate, lr, times, steps, seeds[0].shortfall, dropped=not seeds[0].over)
         best[candidate] = min(best.get(candidate, found), found, key=lambda one: one.rank)
     steps = sum(progress.steps for progress in latest.values())

@@ -51,9 +51,10 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
     is_cpu = device.type == "cpu"
     codecs = []
     gradient = torch.empty(sum(map(math.prod, sample)), device=device)
-    scale = sum(map(math.prod, shapes)) / len(gradient)
+    elements = sum(map(math.prod, shapes))
+    scale = elements / len(gradient)
     for bits in sorted(BITS, reverse=True):
-        if is_worth_compiling(sum(map(math.prod, shapes))):
+        if is_worth_compiling(elements):
             compile_codec(bits, device, pairs=count_pieces(machines) == 1)
         seconds = []
         errors = CodecState() if has_feedback(bits) else None

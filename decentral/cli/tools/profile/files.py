@@ -45,11 +45,11 @@ class Files:
 
     @property
     def created(self) -> list[Path]:
-        return self._outputs([path for path, existed in self._written.items() if not existed])
+        return self._outputs(existed=False)
 
     @property
     def changed(self) -> list[Path]:
-        return self._outputs([path for path, existed in self._written.items() if existed])
+        return self._outputs(existed=True)
 
     @property
     def removed(self) -> list[Path]:
@@ -119,12 +119,14 @@ class Files:
     def _record_removal(self, file: Any) -> None:
         """Record that the file or folder `file` is about to be removed, and copy it."""
         path = _absolute(file)
-        if path is not None and self._is_backup(path):
+        if path is None:
+            return
+        if self._is_backup(path):
             raise PermissionError(
                 f"the script must not remove {path}, where profile keeps an earlier version of your"
                 " files; give the script a new output folder, and let it clean up only that"
             )
-        if path is not None and path.exists() and not self._is_new(path):
+        if path.exists() and not self._is_new(path):
             self._back_up(path)
             self._removed.add(path)
 
@@ -162,8 +164,9 @@ class Files:
         in_new_folder = not self._new_folders.isdisjoint([path, *path.parents])
         return in_new_folder or self._written.get(path) is False
 
-    def _outputs(self, paths: list[Path]) -> list[Path]:
-        """Return the sorted `paths` that still exist and are neither caches nor system files."""
+    def _outputs(self, existed: bool) -> list[Path]:
+        """Return the remaining written outputs, sorted: old ones if `existed`, or else new ones."""
+        paths = [path for path in self._written if self._written[path] == existed]
         return sorted(p for p in paths if self._is_output(p) and (p.is_file() or p.is_dir()))
 
     def _is_output(self, path: Path) -> bool:

@@ -20,7 +20,8 @@ CALLERS: dict[tuple[str, str], Kind] = {
     ("lightning", "_FabricModule"): "fabric",
     ("lightning_fabric", "_FabricModule"): "fabric",
 }
-# The argument of `compress_gradients` in each kind of loop, and the place of the call.
+# The argument of `compress_gradients` in each kind of loop, and the place of the call. In a
+# framework, `wrap` and the callbacks go to the same place.
 HOOK_PLACES: dict[Kind, tuple[str, str]] = {
     "plain": ("model", "after model = DistributedDataParallel(...)"),
     "transformers": ("trainer", "before trainer.train()"),
@@ -103,11 +104,11 @@ def name_of_wrapped(loop: Loop) -> str:
 
 def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
     """Return the code to add to the script so that it trains with `candidate`."""
+    loop = measured.loop
+    target, where = HOOK_PLACES[loop.kind]
     if candidate.bits is not None:
-        target, where = HOOK_PLACES[measured.loop.kind]
         call = f"decentral.compress_gradients({target}, bits={candidate.bits})"
         return [Change(where, ["import decentral", call])]
-    loop = measured.loop
     options = candidate.options
     before = []
     arguments = ", ".join([f'"{candidate.method}"', *(f"{k}={v!r}" for k, v in options.items())])
@@ -122,23 +123,22 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
         arguments += ", mesh=mesh"
     if loop.kind == "transformers":
         add = f"trainer.add_callback(decentral.hf.Average({arguments}))"
-        return [Change("before trainer.train()", ["import decentral.hf", *before, add])]
+        return [Change(where, ["import decentral.hf", *before, add])]
     if loop.kind == "lightning":
         # Not at the end: the callbacks that save checkpoints must stay the last.
         add = f"trainer.callbacks.insert(0, decentral.lightning.Average({arguments}))"
-        return [Change("before trainer.fit()", ["import decentral.lightning", *before, add])]
+        return [Change(where, ["import decentral.lightning", *before, add])]
     user_optimizers = "optimizer"
     if loop.optimizers > 1:
         user_optimizers = f"[{', '.join(f'optimizer{n + 1}' for n in range(loop.optimizers))}]"
-    where = "after DDP and the optimizer are made"
     name = name_of_wrapped(loop)
     after = []
-    if loop.kind != "plain":
+    if loop.kind == "plain":
+        where = "after DDP and the optimizer are made"
+    elif loop.has_scaler:
+        where += " of the model, but leave the optimizer out of that call"
         prepare = "accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup_optimizers"
-        where = "after " + ("accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup")
-        if loop.has_scaler:
-            where += " of the model, but leave the optimizer out of that call"
-            after = [f"optimizer = {prepare}({name})"]
+        after = [f"optimizer = {prepare}({name})"]
     if loop.optimizers > 1:
         where += ", and then call only optimizer.step()"
     wrap = f"{name} = decentral.wrap(model, {user_optimizers}, {arguments})"

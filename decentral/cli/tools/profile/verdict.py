@@ -1,6 +1,7 @@
 """Chooses between DDP and its alternatives, as a pure function of the measurements."""
 
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import NamedTuple
 
 from decentral.cli.tools.plan.advice import Advice, advise_bits, advise_diloco
@@ -8,7 +9,7 @@ from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.cluster import Cluster
 from decentral.cli.tools.plan.language_models import clock_of_hosts
 from decentral.cli.tools.plan.worth import Range, extra_steps, mildest, steps_over_one_machine
-from decentral.cli.tools.profile.measurements import Measurements
+from decentral.cli.tools.profile.measurements import Link, Measurements
 from decentral.engines.clock.backward import BACKWARD
 from decentral.topology.timing.tcp import carried, is_far
 
@@ -57,7 +58,7 @@ def decide(measured: Measurements) -> Verdict:
     """
     local_s = max(measured.local_s)
     # Workers also wait for each other on a fast link, because their steps vary.
-    sending_s = measured.averages * clock_of_hosts(_cluster(measured)).all_reduce_s(measured.size)
+    sending_s = _sending_s(measured, measured.link)
     threshold_s = max(MIN_WAITING_S, MIN_WAITING_SHARE * local_s)
     is_slow = measured.machines > 1 and min(measured.waiting_s, sending_s) >= threshold_s
     unchanged = Advice(Candidate("parallel_sgd"), measured.ddp_s)
@@ -71,30 +72,28 @@ def _remedies(measured: Measurements) -> Iterator[Advice]:
     # Only one process of a machine sends quantized gradients, and it has the whole link.
     latency_ms = measured.link.latency_ms
     gbps = measured.link.bandwidth_gbps * measured.processes
-    exact_s = clock_of_hosts(_cluster(measured, latency_ms, gbps)).all_reduce_s(measured.size)
-    hidden_by_ddp_s = max(0.0, measured.averages * exact_s - measured.waiting_s)
+    link = Link(latency_ms, gbps)
+    hidden_by_ddp_s = max(0.0, _sending_s(measured, link) - measured.waiting_s)
     hidden_s = min(hidden_by_ddp_s, BACKWARD * max(measured.local_s))
     if is_far(round_trip_s := 2e-3 * latency_ms):
         # The hook has one connection to each machine, and a message waits for a round trip.
         connections_gbps = (measured.workers - 1) * carried(round_trip_s) * 8e-9
-        latency_ms, gbps = 2 * latency_ms, min(gbps, connections_gbps)
-    cluster = _cluster(measured, latency_ms, gbps)
+        link = Link(2 * latency_ms, min(gbps, connections_gbps))
+    cluster = _cluster(measured, link)
     for codec in measured.codecs:
         yield advise_bits(cluster, measured.size, codec, hidden_s, measured.averages)
     if measured.diloco_refusal is None:
-        yield advise_diloco(_cluster(measured), measured.size, measured.loop.steps)
+        yield advise_diloco(_cluster(measured, measured.link), measured.size, measured.loop.steps)
 
 
-def _cluster(
-    measured: Measurements, latency_ms: float | None = None, gbps: float | None = None
-) -> Cluster:
-    """Build the cluster of the measured workers, by default with the measured link."""
-    link = measured.link
-    network = {
-        "latency_ms": link.latency_ms if latency_ms is None else latency_ms,
-        "bandwidth_gbps": link.bandwidth_gbps if gbps is None else gbps,
-    }
-    return Cluster(measured.workers, max(measured.local_s), network)
+def _sending_s(measured: Measurements, link: Link) -> float:
+    """Return the time that the exact gradient averages of a step take on `link`."""
+    return measured.averages * clock_of_hosts(_cluster(measured, link)).all_reduce_s(measured.size)
+
+
+def _cluster(measured: Measurements, link: Link) -> Cluster:
+    """Build the cluster of the measured workers, connected by `link`."""
+    return Cluster(measured.workers, max(measured.local_s), asdict(link))
 
 
 def _option(measured: Measurements, advice: Advice) -> Option:
