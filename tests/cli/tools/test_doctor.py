@@ -18,6 +18,7 @@ from decentral.cli.tools.doctor.findings import Finding, findings
 from decentral.cli.tools.doctor.probes import ClockOffset, Node, ProbeResults, clock
 from decentral.config.schema import RayConfig
 from decentral.network.tcp.sockets import why_unreachable
+from decentral.topology.timing.tcp import USUAL_BUFFER
 
 A, B, C = ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 VERSIONS: dict[str, str | None] = {"python": "3.11.7", "torch": "2.13.0", "ray": "2.60.0"}
@@ -25,15 +26,35 @@ VERSIONS |= {"decentral": "0.1.0", "numpy": "2.1", "networkx": "3.4"}
 CARDS = {"gpus": ("H100", "H100"), "ray_gpus": 2.0, "nccl": "2.27.3"}
 
 
+def node_at(address: str, host: str) -> Node:
+    """A node without GPUs, with the usual settings of TCP."""
+    return Node(
+        host,
+        (address,),
+        "eth0",
+        VERSIONS,
+        gpus=(),
+        ray_gpus=0.0,
+        nccl=None,
+        cuda_error=None,
+        send_buffer=USUAL_BUFFER,
+        receive_buffer=USUAL_BUFFER,
+        slows_when_idle=True,
+        has_compiler=True,
+    )
+
+
+def results_of(nodes: dict[str, Node]) -> ProbeResults:
+    """Results without any measurements or failures."""
+    return ProbeResults(nodes, {}, {}, {}, {}, {}, {})
+
+
 def seen(**changes) -> ProbeResults:
     """Three nodes that are well, but for changes to the fields of B."""
-    nodes = {
-        address: Node(f"node{i}", (address,), "eth0", VERSIONS)
-        for i, address in enumerate(ADDRESSES)
-    }
+    nodes = {address: node_at(address, f"node{i}") for i, address in enumerate(ADDRESSES)}
     nodes[B] = dataclasses.replace(nodes[B], **changes)
-    return ProbeResults(
-        nodes,
+    return dataclasses.replace(
+        results_of(nodes),
         clocks=dict.fromkeys(ADDRESSES, ClockOffset(0.1, 0.01)),
         links=dict.fromkeys(itertools.combinations(ADDRESSES, 2), (1e-4, 1e8)),
     )
@@ -46,7 +67,7 @@ def with_cards(**changes) -> ProbeResults:
     return dataclasses.replace(made, nodes=nodes)
 
 
-@pytest.mark.parametrize("well", [seen(), with_cards(), ProbeResults({A: seen().nodes[A]})])
+@pytest.mark.parametrize("well", [seen(), with_cards(), results_of({A: seen().nodes[A]})])
 def test_of_a_cluster_that_is_well_there_is_nothing_to_say(well):
     assert findings(well) == []
 
@@ -85,7 +106,7 @@ WRONG = {
         "--node-ip-address",
     ),
     "an address that only its machine reaches": (
-        ProbeResults({"127.0.0.1": seen().nodes[A], B: seen().nodes[B]}),
+        results_of({"127.0.0.1": seen().nodes[A], B: seen().nodes[B]}),
         "127.0.0.1",
         "other nodes cannot reach this address",
         "--node-ip-address",
@@ -181,7 +202,7 @@ NOTES = {
 
 def test_a_public_address_is_said():
     """Models may then travel through the internet, where others can read them."""
-    (finding,) = findings(ProbeResults({"192.88.99.7": seen().nodes[A]}))
+    (finding,) = findings(results_of({"192.88.99.7": seen().nodes[A]}))
     assert not finding.wrong
     assert "public address" in finding.what
     assert "--node-ip-address" in finding.remedy
@@ -292,7 +313,7 @@ def test_a_machine_that_was_ended_is_no_problem(cluster, monkeypatch):
         for name, reason in reasons.items()
     ]
     monkeypatch.setattr(ray, "nodes", lambda: [*nodes(), *gone])
-    silent = probes.diagnose(RayConfig()).silent
+    silent = probes.diagnose(RayConfig(), seconds=20, timeout_s=60).silent
     assert set(silent) == {"UNSPECIFIED", "UNEXPECTED_TERMINATION"}
 
 
@@ -334,7 +355,7 @@ def findings_of_this_node(monkeypatch, ray_gpus, visible=None):
     monkeypatch.setattr(at_start, {"GPU": visible})
     monkeypatch.setattr(probes, "_addresses_of", lambda host: ("127.0.0.1",))
     monkeypatch.setattr(probes, "has_compiler", lambda: True)
-    return findings(ProbeResults({"127.0.0.1": probes.Probe("127.0.0.1", ray_gpus).look()}))
+    return findings(results_of({"127.0.0.1": probes.Probe("127.0.0.1", ray_gpus).look()}))
 
 
 def test_an_old_driver_is_named(monkeypatch):

@@ -110,7 +110,8 @@ def _compare(body: str, cuda_graph: bool) -> Comparison:
     graph = torch.cuda.CUDAGraph
     with mock.patch.object(graph, "replay", autospec=True, side_effect=graph.replay) as replay:
         on_gpu = _simulate(body, device="cuda", cuda_graph=cuda_graph)
-    expected, found = _change(on_cpu.model, body), _change(on_gpu.model, body)
+    initial = task(1, 0, body).model
+    expected, found = change_from(initial, on_cpu.model), change_from(initial, on_gpu.model)
     differences = [float((found - expected).norm() / expected.norm())]
     for name in COMPARED_METRICS:
         if name not in on_gpu.summary["final"]:
@@ -124,7 +125,7 @@ def _simulate(body: str, **sim: object) -> decentral.Result:
     return decentral.run(CONFIG | keys, watcher=Watcher())
 
 
-def _change(model: nn.Module, body: str) -> Tensor:
-    """Return the difference between the parameters of `model` and the initial ones."""
-    pairs = zip(model.parameters(), task(1, 0, body).model.parameters(), strict=True)
+def change_from(initial: nn.Module, model: nn.Module) -> Tensor:
+    """Return the parameters of `model` minus those of `initial`, as a flat tensor on the CPU."""
+    pairs = zip(model.parameters(), initial.parameters(), strict=True)
     return torch.cat([(new.cpu() - old).detach().flatten() for new, old in pairs])

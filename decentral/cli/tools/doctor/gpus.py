@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 import decentral
-from decentral.cli.tools.doctor.gpu_simulator import TOLERANCE, compare_with_cpu
+from decentral.cli.tools.doctor.gpu_simulator import TOLERANCE, change_from, compare_with_cpu
 from decentral.cli.tools.doctor.gpu_task import (
     COMPILE_DISABLED,
     TIMED_STEPS,
@@ -260,8 +260,7 @@ def _step_seconds(result: decentral.Result) -> float:
 
 def _change(model: nn.Module) -> Tensor:
     """Return the difference between the parameters of `model` and the initial ones."""
-    pairs = zip(model.parameters(), task(1, 0).model.parameters(), strict=True)
-    return torch.cat([(new - old).detach().flatten() for new, old in pairs])
+    return change_from(task(1, 0).model, model)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
 from importlib import metadata
 from typing import Any
@@ -67,14 +67,14 @@ class Node:
     resolves_to: tuple[str, ...]
     interface: str | None
     versions: dict[str, str | None]
-    gpus: tuple[str, ...] = ()
-    ray_gpus: float = 0.0
-    nccl: str | None = None
-    cuda_error: str | None = None
-    send_buffer: int = USUAL_BUFFER
-    receive_buffer: int = USUAL_BUFFER
-    slows_when_idle: bool = True
-    has_compiler: bool = True
+    gpus: tuple[str, ...]
+    ray_gpus: float
+    nccl: str | None
+    cuda_error: str | None
+    send_buffer: int
+    receive_buffer: int
+    slows_when_idle: bool
+    has_compiler: bool
 
     @property
     def buffer(self) -> int:
@@ -105,12 +105,12 @@ class ProbeResults:
     """
 
     nodes: dict[str, Node]
-    silent: dict[str, str] = field(default_factory=dict)
-    clocks: dict[str, ClockOffset] = field(default_factory=dict)
-    unreached: dict[Pair, str] = field(default_factory=dict)
-    broken: dict[Pair, str] = field(default_factory=dict)
-    links: dict[Pair, tuple[float, float]] = field(default_factory=dict)
-    distances: dict[Pair, float] = field(default_factory=dict)
+    silent: dict[str, str]
+    clocks: dict[str, ClockOffset]
+    unreached: dict[Pair, str]
+    broken: dict[Pair, str]
+    links: dict[Pair, tuple[float, float]]
+    distances: dict[Pair, float]
 
     @property
     def far(self) -> dict[Pair, float]:
@@ -119,13 +119,14 @@ class ProbeResults:
         A pair is distant if its round trip takes over 20 ms, which limits a connection with default
         TCP settings. The values are computed from the nodes' actual buffer sizes.
         """
-        far = {pair: s for pair, s in self.distances.items() if is_far(s)}
         return {
-            pair: carried(s, min(self.nodes[a].buffer for a in pair)) for pair, s in far.items()
+            pair: carried(s, min(self.nodes[a].buffer for a in pair))
+            for pair, s in self.distances.items()
+            if is_far(s)
         }
 
 
-def diagnose(config: RayConfig, seconds: float = 20, timeout_s: float = 60) -> ProbeResults:
+def diagnose(config: RayConfig, seconds: float, timeout_s: float) -> ProbeResults:
     """Inspect all nodes of a Ray cluster and the links between them.
 
     Args:
@@ -216,7 +217,8 @@ def _run_probes(
         for pair in pairs:
             if pair in answers:
                 links[pair], distances[pair] = answers[pair]
-        broken |= {pair: failed[pair] for pair in pairs if pair in failed}
+            else:
+                broken[pair] = failed[pair]
     return ProbeResults(nodes, silent, clocks, unreached, broken, links, distances)
 
 
