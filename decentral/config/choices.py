@@ -1,21 +1,22 @@
 """Validates the arguments that `decentral.wrap` shares with a config, by the same rules."""
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from pydantic import Field, ValidationError
+from pydantic import ValidationError
 
 from decentral.config.keys import check_keys, written_out
 from decentral.config.options import validation_error
 from decentral.config.reading import find_files, override
 from decentral.config.schema import MethodConfig, OptimizerConfig, Seed, TopologyConfig
 from decentral.config.types import Keys
+from decentral.utils.numbers import PositiveInt
 
 
 class Choices(Keys):
     """The settings of `decentral.wrap` that have the same meaning as the keys of a `Config`."""
 
-    workers: Annotated[int, Field(gt=0)]
+    workers: PositiveInt
     seed: Seed = 0
     pace: Literal["equal", "by_speed"] = "equal"
     optimizer: OptimizerConfig

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, create_model, model_validator
 
 from decentral.config.types import Keys
-from decentral.utils.numbers import Count, PositiveInt, Probability
+from decentral.utils.numbers import AtLeastOne, Count, PositiveInt, Probability
 
 
 class KillFault(Keys):
@@ -63,7 +63,7 @@ class SlowFault(_Window):
     kind: Literal["slow"]
     worker: Count
     """The slow worker."""
-    factor: Annotated[float, Field(ge=1, allow_inf_nan=False)]
+    factor: AtLeastOne
     """The duration of its steps, as a multiple of a normal step."""
 
 

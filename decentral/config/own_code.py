@@ -42,21 +42,21 @@ def functions(config: Config) -> list[str]:
 
     For an instance, such as a Task object, the name of its class is listed.
     """
-    found = []
+    found = set()
     pending = [config.model_dump()]
     while pending:
         value: Any = pending.pop()
         if isinstance(value, str):
             value = INNER.sub(r"\1", OBJECT.sub(rf"{MAIN}:\1", value))
             if FUNCTION.fullmatch(value):
-                found.append(value)
+                found.add(value)
         elif isinstance(value, Mapping | list):
             pending += value.values() if isinstance(value, Mapping) else value
     parts = *config.optimizer.each.values(), config.lr_schedule
-    for name in {part.name for part in parts if part is not None} & {*found}:
+    for name in {part.name for part in parts if part is not None} & found:
         if (folder := _folder(name.partition(":")[0])) is not None and folder.name in INSTALLED:
-            found = [other for other in found if other != name]  # it belongs to a library
-    return sorted(set(found))
+            found.remove(name)  # it belongs to a library
+    return sorted(found)
 
 
 def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, str]:
@@ -166,11 +166,11 @@ def differing_files(functions: Sequence[str], texts: Mapping[str, str]) -> list[
     if any(function.startswith(f"{MAIN}:") for function in functions):
         functions = modules  # an object of the script may use any part of them
     here = read(modules)
-    paths = [path for path in here if here[path] != texts.get(path)]
     return [
         path
-        for path in paths
-        if hashes(functions, texts) != hashes(functions, {**texts, path: here[path]})
+        for path, text in here.items()
+        if text != texts.get(path)
+        and hashes(functions, texts) != hashes(functions, {**texts, path: text})
     ]
 
 
@@ -278,7 +278,7 @@ def _main_text(functions: Sequence[str]) -> str:
             first = min(node.lineno for node in [statement, *decorators])
             lines = cell.splitlines()[first - 1 : statement.end_lineno]
             definitions |= dict.fromkeys(_defined(statement), (statement, "\n".join(lines)))
-    pending = [name for module, _, name in (each.partition(":") for each in functions)]
+    pending = [function.partition(":")[2] for function in functions]
     used = set()
     while pending:
         name = pending.pop()

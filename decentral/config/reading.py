@@ -233,9 +233,10 @@ def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
     URLs and paths with variables stay as they are; see `with_expanded_path`.
     """
     section = raw.get("checkpoint")
-    path = section.get("path") if isinstance(section, dict) else None
+    if not isinstance(section, dict):
+        return
+    path = section.get("path")
     if isinstance(path, str) and path and "://" not in path and not VARIABLE.search(path):
-        assert isinstance(section, dict)
         section["path"] = str(expand_home(path).absolute())
 
 

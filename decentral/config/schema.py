@@ -39,7 +39,16 @@ from decentral.config.types import (
 from decentral.errors import UserError
 from decentral.utils.imports import can_reconfigure_nccl
 from decentral.utils.masking import masked
-from decentral.utils.numbers import Count, NonNegative, Positive, PositiveInt, Probability, Share
+from decentral.utils.numbers import (
+    AtLeastOne,
+    Count,
+    Fraction,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    Probability,
+    Share,
+)
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -255,7 +264,7 @@ class GradientConfig(Keys):
 class EmaConfig(Keys):
     """Keep an exponential moving average of the averaged model; see docs/own_task.md."""
 
-    decay: Annotated[float, Field(ge=0, lt=1)]
+    decay: Fraction
     """The share of the moving average that each step keeps."""
     warmup: bool = False
     """Whether the decay at step k is min(`decay`, (1 + k) / (10 + k))."""
@@ -282,7 +291,7 @@ class StragglersConfig(Keys):
 
     probability: Probability
     """The probability that a worker's step is slow."""
-    slowdown: Annotated[float, Field(ge=1, allow_inf_nan=False)]
+    slowdown: AtLeastOne
     """The duration of a slow step, as a multiple of a normal step."""
 
 
@@ -339,7 +348,7 @@ class OverConfig(Keys):
     as their transfers take."""
     patience_s: NonNegative = 600.0
     """How long a round waits for a worker that has begun to send."""
-    delay: Annotated[int, Field(ge=0)] | None = None
+    delay: Count | None = None
     """The maximum number of steps that a worker trains while it waits for a round to close; by
     default unlimited."""
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
@@ -519,7 +528,7 @@ class RayConfig(Keys):
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
     timeout_s: Positive = 600.0
     """How long workers wait for a live worker that makes no progress, before it is dropped."""
-    patience: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 10.0
+    patience: AtLeastOne = 10.0
     """Extends `timeout_s` to this multiple of the time since a worker's last exchange."""
     ahead_s: NonNegative = 3.0
     """Seconds between workers' reports to the driver, when no decision depends on the reports."""
