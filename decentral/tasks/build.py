@@ -44,8 +44,9 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
             import_function(name, "task.name")  # first, because an import may seed or draw too
         with forked_generators():
             seed_generators(seed)
-            given = {"workers": workers, "seed": seed}
-            task = call_named(TASKS, name, chosen.options, "task", beside, **given)
+            task = call_named(
+                TASKS, name, chosen.options, "task", beside, workers=workers, seed=seed
+            )
     except Exception as error:
         if isinstance(error, MemoryError) or "allocate memory" in str(error):
             raise UserError(
@@ -157,7 +158,10 @@ def split_data(
         raise UserError(f"{chosen.name} has its own validation set; remove it", "task.validation")
     if isinstance(task.train, Stream):
         task.train.begin(seed)
-        _refuse_split(chosen, f"the stream of {chosen.name} says itself what each worker reads")
+        reason = f"the stream of {chosen.name} says itself what each worker reads"
+        for option in ("validation", "partition"):
+            if getattr(chosen, option) is not None:
+                raise UserError(f"{reason}; remove task.{option}", f"task.{option}")
         if task.shards is not None:
             raise UserError(f"{chosen.name} has a stream, which takes no shards", "task.name")
         return [torch.empty(0, dtype=torch.int64)] * workers, None
@@ -232,9 +236,3 @@ def _shards_of_order(
     firsts = [worker * count // workers for worker in range(workers + 1)]
     # With fewer batches than workers, shards overlap.
     return [samples[bounds[a] : bounds[max(b, a + 1)]] for a, b in pairwise(firsts)]
-
-
-def _refuse_split(chosen: TaskConfig, reason: str) -> None:
-    for option in ("validation", "partition"):
-        if getattr(chosen, option) is not None:
-            raise UserError(f"{reason}; remove task.{option}", f"task.{option}")

@@ -11,7 +11,14 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from decentral.errors import UserError
-from decentral.tasks.batches.collation import Batch, Collated, Collator, target_key, target_of
+from decentral.tasks.batches.collation import (
+    Batch,
+    Collated,
+    Collator,
+    target_key,
+    target_of,
+    without_collator,
+)
 from decentral.tasks.batches.nests import stack
 from decentral.tasks.stream import Stream
 from decentral.utils.activity import note_activity
@@ -65,7 +72,7 @@ def samples_at(data: Any, positions: list[int]) -> list[Any]:
     """Read some samples, in a single call if the data set offers that to a DataLoader."""
     if isinstance(data, Stream):
         return data.samples(positions)
-    data = data.dataset if isinstance(data, Collated) else data
+    data = without_collator(data)
     for kind in type(data).__mro__:  # an inherited __getitems__ would bypass a new __getitem__
         if vars(kind).get("__getitems__") and isinstance(
             read := data.__getitems__(positions), list
@@ -100,7 +107,7 @@ def with_collator(data: Any, collator: Collator | None) -> Dataset[Any]:
             data = copy.copy(data)
             data.collator = collator
         return data
-    data = data.dataset if isinstance(data, Collated) else data
+    data = without_collator(data)
     return data if collator is None else Collated(data, collator)
 
 
@@ -154,7 +161,7 @@ def scalar_targets(data: Data) -> Tensor:
 
 def stored_targets(data: Any, every: int = 1) -> Tensor | None:
     """Return `targets[::every]`, if the targets are known without reading the samples."""
-    data = data.dataset if isinstance(data, Collated) else data
+    data = without_collator(data)
     try:
         if hasattr(data, "with_format"):  # a datasets.Dataset; a shuffled one needs 10 µs a row
             rows = data.with_format("numpy")  # this removes its transform
@@ -183,9 +190,9 @@ def known_labels(data: Data) -> Tensor | None:
     The classes are the integer targets of in-memory data, or the Dataset's attribute `targets`.
     """
     stored = stored_targets(data)
-    if stored is None:
+    if stored is None or stored.ndim != 1 or not is_integer(stored):
         return None
-    return stored.to("cpu", torch.int64) if stored.ndim == 1 and is_integer(stored) else None
+    return stored.to("cpu", torch.int64)
 
 
 def as_labels(data: Data) -> Tensor | None:
@@ -207,8 +214,7 @@ def as_labels(data: Data) -> Tensor | None:
 
 def as_dataset(data: Data, name: str) -> Dataset[Any]:
     """Validate the Task's argument `name`, and wrap a tuple of tensors in a TensorDataset."""
-    if isinstance(data, Collated):
-        data = data.dataset
+    data = without_collator(data)
     if isinstance(data, Mapping) and 0 not in data:
         raise UserError(
             f"`{name}` must be one data set; got a {type(data).__name__} of {[*data][:4]}. Select a"

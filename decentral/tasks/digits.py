@@ -19,6 +19,7 @@ from torch.nn import functional
 
 from decentral.tasks.models import build_model
 from decentral.tasks.task import Task
+from decentral.utils.numbers import Probability
 
 _SPLIT_SEED = 0  # so runs with different seeds have the same test set
 
@@ -29,7 +30,7 @@ def digits(
     *,
     model: Mapping[str, Any] = MappingProxyType({"name": "mlp"}),
     test_fraction: Annotated[float, Field(ge=0.01, le=0.9)] = 0.2,
-    label_noise: Annotated[float, Field(ge=0, le=1)] = 0.0,
+    label_noise: Probability = 0.0,
 ) -> Task:
     """Classify 1797 images of handwritten digits, each of 8x8 pixels.
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,7 +19,7 @@ from torch.utils.data import (
 )
 
 from decentral.errors import UserError
-from decentral.tasks.batches.collation import Collate, Collated
+from decentral.tasks.batches.collation import Collate, without_collator
 from decentral.tasks.sampling.prepared import WorkerInit, prepared, unwrapped
 from decentral.tasks.sampling.sampler_order import Epoch, SamplerOrder
 
@@ -115,7 +115,7 @@ class Loader:
         data = unwrapped(self.data)
         return replace(self, order=SamplerOrder(self.sampler, data, seed, size, self.drop_last))
 
-    def for_evaluation(self, name: str, beside: Loader | None = None) -> Loader:
+    def for_evaluation(self, name: str, beside: Loader | None) -> Loader:
         """Return the loader of the held-out set `name`, with the samples of one pass in `data`.
 
         Evaluations have one batch size. If the loader `beside` has another, `data` has the batches.
@@ -127,7 +127,7 @@ class Loader:
         data = self.prepare(self.data)
         if is_whole and not has_own_batches:
             return replace(self, data=data, sampler=None)
-        sampler = range(len(self.data)) if is_whole or self.sampler is None else self.sampler
+        sampler = range(len(self.data)) if is_whole else self.sampler
         order = SamplerOrder(sampler, self.data, 0, self.batch_size, drop_last=None)
         epoch, warning = order.first, None
         samples = epoch.samples.unique()
@@ -143,27 +143,22 @@ class Loader:
         return replace(self, data=data, sampler=None, warning=warning)
 
 
-class Collates(NamedTuple):
-    """The `collate` and the `test_collate` of a Task."""
-
-    train: Collate | None
-    test: Collate | None
-
-
 def take_apart(
     given: Mapping[str, Any],
-    arguments: Collates,
+    collate: Collate | None,
+    test_collate: Collate | None,
     earlier: Mapping[str, Loader],
     parts: Mapping[str, tuple[Loader, ...]],
-) -> tuple[dict[str, Loader], Collates]:
-    """Return a `Loader` for each DataLoader among a Task's data, and the Task's collators.
+) -> tuple[dict[str, Loader], Collate | None, Collate | None]:
+    """Return a `Loader` for each DataLoader among a Task's data, and the Task's two collators.
 
     A missing collator is taken from a loader: `collate` from `train`, and `test_collate` from
     `test`, or else from `validation`.
 
     Args:
         given: The data sets or DataLoaders by the name of their argument.
-        arguments: The collators that the Task has now.
+        collate: The Task's current `collate`.
+        test_collate: The Task's current `test_collate`.
         earlier: The loaders from an earlier call. Since then, other data may have been assigned to
             the Task, or passed to `dataclasses.replace`.
         parts: The `Loader.parts` of the loaders that join a list.
@@ -175,7 +170,6 @@ def take_apart(
         if isinstance(data, DataLoader)
     }
     loaders = {name: each for name, each in earlier.items() if each.data is given.get(name)}
-    collate, test_collate = arguments
     if "train" in new:
         loaders["train"] = new.pop("train")
         collate = _unless_taken(collate, earlier.get("train"))
@@ -193,7 +187,7 @@ def take_apart(
         if test_collate is None and used != collate:
             lent = used
         loaders[name] = replace(loader, collate=own, lent_collate=lent)
-    return loaders, Collates(collate, test_collate or lent)
+    return loaders, collate, test_collate or lent
 
 
 def plain_collate(collate: Collate | None, loaders: Mapping[str, Loader]) -> Collate | None:
@@ -232,7 +226,7 @@ class InBatches(Subset[Any]):
 
 def batch_sizes(data: Any, samples: Tensor) -> list[int] | None:
     """Return how ascending `samples` divide into the batches of `data`, or None if it has none."""
-    data = data.dataset if isinstance(data, Collated) else data
+    data = without_collator(data)
     if not isinstance(data, InBatches):
         return None
     numbers = torch.searchsorted(data.bounds, samples.contiguous(), right=True)

@@ -37,10 +37,11 @@ def cnn(
     `shape` is [channels, height, width]. Every stage halves the height and the width.
     """
     depth, height, width = shape
-    if not 1 <= len(channels) <= min(height, width).bit_length() - 1:
+    max_stages = min(height, width).bit_length() - 1
+    if not 1 <= len(channels) <= max_stages:
         raise UserError(
             f"each stage halves the {height}x{width} image, so there can be 1 to"
-            f" {min(height, width).bit_length() - 1} stages; got {list(channels)}",
+            f" {max_stages} stages; got {list(channels)}",
             "task.model.channels",
         )
     layers: list[nn.Module] = []

@@ -8,6 +8,7 @@ from pydantic import Field, NonNegativeFloat, PositiveInt
 from torch import Tensor, nn
 
 from decentral.tasks.task import Task
+from decentral.utils.numbers import Fraction
 
 
 class Point(nn.Module):
@@ -30,7 +31,7 @@ def quadratic(
     heterogeneity: NonNegativeFloat = 1.0,
     noise: NonNegativeFloat = 1.0,
     condition: Annotated[float, Field(ge=1)] = 10.0,
-    curvature_spread: Annotated[float, Field(ge=0, lt=1)] = 0.0,
+    curvature_spread: Fraction = 0.0,
 ) -> Task:
     """Minimise a different quadratic function on each worker. The exact optimum is known.
 

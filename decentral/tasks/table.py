@@ -127,10 +127,9 @@ def table(
     Raises:
         UserError: if a file is unreadable or ambiguous, or does not match the options.
     """
-    from decentral.tasks.table_reader.columns import (  # pandas is slow to import
-        Choice,
-        read_samples,
-    )
+    # pandas is slow to import.
+    from decentral.tasks.table_reader.checks import class_warnings
+    from decentral.tasks.table_reader.columns import Choice, read_samples
 
     name, options = (
         (model, {}) if isinstance(model, str) else split_name(model, "task.model", "mlp")
@@ -148,7 +147,9 @@ def table(
     if classes is not None:
         _check_number_of_classes(train, classes, chosen.regression)
     elif not chosen.regression and not hints.guesses:
-        warnings = _class_warnings(train, is_chosen=label is not None)
+        _known_classes(train)  # raises an error if the labels cannot be classes
+        column = f"{train.labels.name} of {train.source}"
+        warnings = class_warnings(train.labels.values, column, is_chosen=label is not None)
     if rows is not None:
         train = _random_subset(train, rows)
     if test_fraction is not None:
@@ -157,7 +158,11 @@ def table(
     parts = [train] if test is None else [train, test]
     if standardize:
         _standardize([part.features for part in parts])
-    targets = [part.numbers() for part in parts] if chosen.regression else _classes(parts)
+    if chosen.regression:
+        targets = [part.numbers() for part in parts]
+    else:
+        known = _known_classes(train)
+        targets = [part.labels.places(known, part.source) for part in parts]
     data = [
         (torch.from_numpy(part.features), torch.from_numpy(part_targets))
         for part, part_targets in zip(parts, targets, strict=True)
@@ -220,17 +225,6 @@ def _check_number_of_classes(train: Samples, classes: int, regression: bool) -> 
             f" ({_listed(known)}); correct the labels or the number",
             "task.classes",
         )
-
-
-def _class_warnings(train: Samples, is_chosen: bool) -> list[str]:
-    """Return warnings about rare classes in `train`; raise UserError for implausible labels.
-
-    `is_chosen` is whether the user named the label column.
-    """
-    from decentral.tasks.table_reader.checks import class_warnings  # pandas is slow to import
-
-    _known_classes(train)
-    return class_warnings(train.labels.values, f"{train.labels.name} of {train.source}", is_chosen)
 
 
 def _problem(chosen: Model, features: int, classes: int, l2: float) -> tuple[Any, ...]:
@@ -322,15 +316,6 @@ def _standardize(features: Sequence[np.ndarray]) -> None:
     deviation = np.sqrt(np.einsum("ij,ij->j", train, train) / len(train))
     for part in features:
         part /= np.where(is_constant, 1, deviation)
-
-
-def _classes(parts: Sequence[Samples]) -> list[np.ndarray]:
-    """Convert the labels of each data split in `parts` to class indices, int64 [rows].
-
-    The classes are the sorted distinct labels of `parts[0]`, the training data.
-    """
-    known = _known_classes(parts[0])
-    return [part.labels.places(known, part.source) for part in parts]
 
 
 def _known_classes(train: Samples) -> np.ndarray:

@@ -133,12 +133,13 @@ class TargetCounts(TorchFunctionMode):
                 self._sums.append(result)
             return result
         count = total_weight(args[1], options["ignore_index"], options["weight"])
-        if not self._allows_empty:
-            self._means.append((func(*args, **options), count))
-            return self._means[-1][0]
-        total = func(*args, **options | {"reduction": "sum"})
-        self._means.append((total / nonzero(count).to(total.dtype), count))
-        return self._means[-1][0]
+        if self._allows_empty:
+            total = func(*args, **options | {"reduction": "sum"})
+            mean = total / nonzero(count).to(total.dtype)
+        else:
+            mean = func(*args, **options)
+        self._means.append((mean, count))
+        return mean
 
     def _mean(self, divide: Callable[..., Tensor], total: Tensor, divisor: Tensor) -> Tensor:
         """Divide a sum by a count, and record the result as a mean.

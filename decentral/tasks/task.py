@@ -17,7 +17,6 @@ from decentral.errors import UserError
 from decentral.inspection.snapshot import DataSnapshot
 from decentral.tasks.batches.collation import (
     Collate,
-    Collated,
     Collator,
     Nested,
     call_with_dict,
@@ -25,6 +24,7 @@ from decentral.tasks.batches.collation import (
     require_target,
     size_of,
     target_of,
+    without_collator,
 )
 from decentral.tasks.batches.nests import cloned, is_flat, map_leaves
 from decentral.tasks.compiled import original
@@ -39,7 +39,7 @@ from decentral.tasks.data import (
     with_collator,
 )
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
-from decentral.tasks.loaders import Collates, Loader, plain_collate, take_apart
+from decentral.tasks.loaders import Loader, plain_collate, take_apart
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
 from decentral.tasks.own_shards import joined, per_worker
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
@@ -344,9 +344,9 @@ class Task:
     def _unpack_loaders(self, parts: Mapping[str, tuple[Loader, ...]]) -> dict[str, Loader]:
         """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""
         given = {"train": self.train, **self.held_out}
-        arguments = Collates(self.collate, self.test_collate)
-        loaders, collates = take_apart(given, arguments, loaders_of(self), parts)
-        self.collate, self.test_collate = collates
+        loaders, self.collate, self.test_collate = take_apart(
+            given, self.collate, self.test_collate, loaders_of(self), parts
+        )
         for name, data in given.items():
             if not isinstance(data, DataLoader):
                 continue
@@ -369,7 +369,8 @@ class Task:
         if collate is not None:
             return with_collator(data, Collator(collate)), None
         sample = data[0]
-        names, is_open = self._keywords(sample), bool(self.take_model)
+        names = [*signature(self._signature).parameters] if isinstance(sample, Mapping) else []
+        is_open = bool(self.take_model)
         if loader is None:
             collator = Collator.for_samples(sample, names, is_open)
         else:
@@ -398,8 +399,7 @@ class Task:
 
     def data_snapshot(self) -> DataSnapshot:
         """Save the state of the data sets and collators, in order to undo a trial read."""
-        sets = [self.train, *self.held_out.values()]
-        sets = [data.dataset if isinstance(data, Collated) else data for data in sets]
+        sets = map(without_collator, [self.train, *self.held_out.values()])
         sets = [data for data in sets if not isinstance(data, Stream | list)]
         return DataSnapshot(*sets, self.collate, self.test_collate)
 
@@ -415,11 +415,6 @@ class Task:
         """The function whose parameters name the model's inputs."""
         return original(model_and_loss(self.model)[0]).forward
 
-    def _keywords(self, batch: Any) -> list[str]:
-        """Return the names of the model's inputs if a sample or a `batch` is a dict."""
-        is_dict = isinstance(batch, Mapping)
-        return [*signature(self._signature).parameters] if is_dict else []
-
     @property
     def all_metrics(self) -> dict[str, Metric]:
         """The functions to evaluate besides the loss: `accuracy`, if defined, and `metrics`."""
@@ -429,19 +424,14 @@ class Task:
         return ({} if accuracy is None else {"accuracy": accuracy}) | dict(self.metrics)
 
     def compute(
-        self,
-        model: Callable[..., Any],
-        batch: Sequence[Any],
-        names: Sequence[str] = ("loss",),
-        overrides: Mapping[str, Metric] | None = None,
+        self, model: Callable[..., Any], batch: Sequence[Any], names: Sequence[str] = ("loss",)
     ) -> list[Tensor]:
         """Compute the loss or other metrics on a batch.
 
         The metrics that take the model's output share one forward pass. Return one scalar for each
-        of `names`: "loss", or keys of `all_metrics`. `overrides` replaces some of `all_metrics`.
-        `batch` is a result of `fetch`.
+        of `names`: "loss", or keys of `all_metrics`. `batch` is a result of `fetch`.
         """
-        results = self._compute(model, batch, names, overrides or {})[0]
+        results = self._compute(model, batch, names, {})[0]
         return [
             trained_loss(result) if name == "loss" else result
             for name, result in zip(names, results, strict=True)

@@ -76,7 +76,7 @@ class Collator:
             if isinstance(value, Mapping) and (is_open or key in TARGET_KEYS):
                 return holds_tensors(value) or all(map(is_flat, value.values()))
             is_named = key in names and key not in TARGET_KEYS and value is not None
-            return is_numeric(value) or holds_tensors(value) or is_named
+            return _is_input(value) or is_named
 
         keys = [key for key, value in sample.items() if is_used(key, value)]
         if not {*keys} - {target_key(sample)}:
@@ -162,6 +162,11 @@ class Collated(Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         return self.dataset[index]
+
+
+def without_collator(data: Any) -> Any:
+    """Return the data set inside a `Collated`, or else `data` itself."""
+    return data.dataset if isinstance(data, Collated) else data
 
 
 def _own_copy(sample: Any, keys: Sequence[str] | None) -> Any:

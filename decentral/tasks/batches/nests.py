@@ -84,7 +84,7 @@ def moved(nest: Any, device: str, dtype: torch.dtype) -> Any:
     if isinstance(nest, PackedSequence):  # it keeps its batch sizes on the CPU
         packed = nest.to(device)  # pyright: ignore[reportArgumentType]
         return packed.to(dtype) if nest.data.is_floating_point() else packed
-    if _children(nest) is not None:
+    if is_container(nest):
         return map_leaves(lambda leaf: moved(leaf, device, dtype), nest)
     return nest.to(device) if device != "cpu" and hasattr(nest, "to") else nest
 

@@ -62,7 +62,7 @@ CAUSES = (
 
 def model_fingerprint(task: Task) -> Fingerprint:
     """Summarize the layout and the values of the task's model."""
-    tensors = {**dict(task.model.named_parameters()), **dict(task.model.named_buffers())}
+    tensors = dict(task.model.named_parameters()) | dict(task.model.named_buffers())
     layout = [(name, [*t.shape], t.requires_grad) for name, t in tensors.items()]
     entries: Fingerprint = {LAYOUT: _hash(repr(layout).encode())}
     for name, parameter in task.model.named_parameters():
@@ -86,10 +86,11 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
             entries[f"{name} is a stream"] = None
         else:
             entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
-    if "train" in loaders_of(task):
-        entries["the batch size of the loader"] = loaders_of(task)["train"].batch_size or "varies"
-        if parts := loaders_of(task)["train"].parts:
-            settings = [(p.batch_size, p.drop_last, type(p.sampler).__name__) for p in parts]
+    loader = loaders_of(task).get("train")
+    if loader is not None:
+        entries["the batch size of the loader"] = loader.batch_size or "varies"
+        if loader.parts:
+            settings = [(p.batch_size, p.drop_last, type(p.sampler).__name__) for p in loader.parts]
             entries["the settings of the workers' loaders"] = _hash(repr(settings).encode())
     if (order := order_of(task)) is not None:
         entries[FIRST_EPOCH] = order.checksum()

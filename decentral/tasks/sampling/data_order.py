@@ -165,8 +165,8 @@ class OrderSampler(Sampler):
         order: DataOrder,
         seed: int,
         workers: Sequence[int],
-        local_rank: tuple[int, int] = (0, 1),
-        whole_batches: int | None = None,
+        local_rank: tuple[int, int],
+        whole_batches: int | None,
     ):
         self._set_seeds(seed, workers, local_rank)
         self._batches = batches

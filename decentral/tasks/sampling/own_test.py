@@ -49,7 +49,9 @@ def select_worker_test_samples(
     test_counts = label_counts(labels, [torch.arange(len(labels))])
     if test_counts is None or not torch.isin(classes, test_counts[0]).all():
         return None
-    available = torch.tensor([int((labels == c).sum()) for c in classes.tolist()])
+    order = shuffled(hash64(_STREAM, seed).reshape(1), len(labels))[0]
+    of_class = [order[labels[order] == c] for c in classes.tolist()]
+    available = torch.tensor([*map(len, of_class)])
     shares = counts.double() / counts.sum(dim=1, keepdim=True)
     size = min(max_samples, int((available / shares).min()))
     if size == 0:
@@ -59,8 +61,6 @@ def select_worker_test_samples(
     numbers = edges.diff(dim=1, prepend=torch.zeros(len(edges), 1, dtype=torch.int64))
     numbers = torch.minimum(numbers, available)
     size = int(numbers.sum(dim=1).min())
-    order = shuffled(hash64(_STREAM, seed).reshape(1), len(labels))[0]
-    of_class = [order[labels[order] == c] for c in classes.tolist()]
     rows = []
     for worker, per_class in enumerate(numbers.tolist()):
         parts = [part.roll(-worker * k)[:k] for part, k in zip(of_class, per_class, strict=True)]

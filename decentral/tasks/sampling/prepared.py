@@ -13,7 +13,7 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from decentral.errors import UserError, set_existing
-from decentral.tasks.batches.collation import Collated
+from decentral.tasks.batches.collation import Collated, without_collator
 from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.tasks.data import samples_at
 from decentral.utils.counter_random import hash64
@@ -154,6 +154,6 @@ def sets_with_epochs(data: Any) -> list[Any]:
 
 def begin_epoch(data: Any, epoch: int, seed: int) -> None:
     """Tell a task's training `data` the epoch of the next batch, in a run with this `seed`."""
-    data = data.dataset if isinstance(data, Collated) else data
+    data = without_collator(data)
     if isinstance(data, Prepared):
         data.begin_epoch(epoch, seed)

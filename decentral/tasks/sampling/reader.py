@@ -128,19 +128,16 @@ class Reader:
         batch = _read_step(self._data, self._sampler, step)
         return pinned(batch) if self._pin else batch
 
-    def _read_afresh(self, step: int) -> Batch:
-        # The copy of a stream has no open iterators, and leaves none behind.
-        data = copy.copy(self._data) if self._is_stream else self._data
-        return _read_step(data, self._sampler, step)
+    def _fresh_data(self) -> Data:
+        """Return the data, but a stream as a copy without the open iterators of this process."""
+        return copy.copy(self._data) if self._is_stream else self._data
 
     def _take_prefetched(self, step: int) -> Batch:
         is_far = step > self._next + PREFETCH_BATCHES * self.processes
         if self._prefetched is None or (is_far and not self._is_stream):
             self._prefetched = None  # this ends the earlier processes
             self._before_fork()
-            # The open iterators of a stream may depend on this process.
-            data = copy.copy(self._data) if self._is_stream else self._data
-            read_step = partial(_read_within, self._epochs, data, self._sampler)
+            read_step = partial(_read_within, self._epochs, self._fresh_data(), self._sampler)
             self._prefetched = _Prefetcher(read_step, step, self.processes, self._pin)
         else:  # new processes would read a stream from its start
             for _ in range(self._next, step):
@@ -157,7 +154,7 @@ class Reader:
         own = self._try_reading(step)
         self._max_wait_s = max(self._max_wait_s, PATIENCE * (time.monotonic() - began))
         batch = prefetched.take(self._max_wait_s)
-        if own is None or not (differing := _differing(own, [*tensors_in(batch)])):
+        if own is None or not (differing := _differing(own, tensors_in(batch))):
             return batch
         again = self._try_reading(step)
         if again is not None and differing - _differing(own, again):
@@ -167,7 +164,7 @@ class Reader:
     def _try_reading(self, step: int) -> list[Tensor] | None:
         """Return the tensors of this process's batch, or None if only a reader can read it."""
         with suppress(Exception):  # if the data are at fault, the reader fails too
-            return [*tensors_in(self._read_afresh(step))]
+            return tensors_in(_read_step(self._fresh_data(), self._sampler, step))
         return None
 
 

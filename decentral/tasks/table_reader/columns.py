@@ -101,18 +101,22 @@ def read_samples(
     Raises:
         UserError: if a table cannot be read, or its columns do not match `choice`.
     """
-    if (file is None) == (sklearn is None):
+    if file is not None and sklearn is None:
+        train = files.read(file, "task.file", choice.hints)
+    elif sklearn is not None and file is None:
+        train = files.bundled(sklearn)
+    else:
         raise UserError(
             "a table needs a file or the name of one of scikit-learn's, but not both; set"
             " task.file=PATH, or task.sklearn=breast_cancer",
             "task.file",
         )
-    train = files.bundled(sklearn) if sklearn else _read(file, "task.file", choice)
-    test = None if test_file is None else _read(test_file, "task.test_file", choice)
-    if test is not None:
+    test = None
+    if test_file is not None:
+        test = files.read(test_file, "task.test_file", choice.hints)
         train, test = files.with_same_features(train, test)
     owner = None if choice.worker is None else _find(train, choice.worker, "task.worker")
-    label = None if choice.label is None else _find(train, choice.label)
+    label = None if choice.label is None else _find(train, choice.label, "task.label")
     ignored = {_find(train, column, "task.ignore") for column in choice.ignore}
     kept = {_find(train, column, "task.keep") for column in choice.keep}
     if both := kept & {*ignored, label, owner}:
@@ -129,7 +133,8 @@ def read_samples(
     if label is None:
         candidates = [name for name in others if name not in kept]
         label = checks.default_label(train, candidates, choice.hints.guesses)
-    names = [name for name in others if name != label and name not in train.no_features]
+    no_features = [label, "qid"] if train.is_sparse else [label]
+    names = [name for name in others if name not in no_features]
     if not names or label == owner:
         raise UserError(
             f"{train.source} needs a column of labels and one of features at least, but has only"
@@ -151,12 +156,6 @@ def read_samples(
             test.key,
         )
     return samples, test_samples
-
-
-def _read(path: str | None, key: str, choice: Choice) -> Table:
-    """Read the table at `path` with the CSV options in `choice`. Errors name the config `key`."""
-    assert path is not None
-    return files.read(path, key, choice.hints)
 
 
 def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool) -> None:
@@ -181,7 +180,7 @@ def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool
         )
 
 
-def _find(table: Table, column: str | int, key: str = "task.label") -> str:
+def _find(table: Table, column: str | int, key: str) -> str:
     """Return the name of a `column` given by name or 1-based position. Errors name `key`."""
     names = [*table.frame]
     if isinstance(column, int) and not table.is_sparse:

@@ -60,11 +60,6 @@ class Table:
     is_sparse: bool = False
     left_out: Sequence[str] = ()
 
-    @property
-    def no_features(self) -> Sequence[str]:
-        """The columns that are never used as features."""
-        return ("qid",) if self.is_sparse else ()
-
 
 def bundled(name: str) -> Table:
     """Load a table that ships with scikit-learn."""
