@@ -7,7 +7,6 @@ a comparison with their initial state finds the change.
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain
 from numbers import Number
 from types import FunctionType
 from typing import Any
@@ -171,4 +170,4 @@ def _keys_of(path: str) -> list[str]:
 
 
 def _tensors(model: nn.Module) -> dict[str, Any]:
-    return dict(chain(model.named_parameters(), dense_buffers(model).items()))
+    return dict(model.named_parameters()) | dense_buffers(model)

@@ -1,5 +1,6 @@
 """Gives a config the batch size of its task's DataLoader."""
 
+from decentral.config.defaults import with_options
 from decentral.config.scaling import has_scaled_lr
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -35,23 +36,23 @@ def with_batch_size(config: Config, task: Task) -> Config:
     size = default_batch_size(config, task)
     if size is None:
         return config
+    is_different = config.task.batch_size != size
+    if not config.task.has_batch_size:
+        if is_different and has_scaled_lr(config):
+            raise UserError(
+                f"needs the batch size before the loader is built; set task.batch_size={size}",
+                "scale_lr",
+            )
+        return with_options(config, "task", {"batch_size": size})
     loader = loaders_of(task)["train"]
-    is_fixed = loader.batch_size is None or loader.has_ready_batches
-    if config.task.has_batch_size and loader.has_several_sizes and config.task.batch_size != size:
+    if is_different and loader.has_several_sizes:
         message = "the workers' loaders differ in their batch sizes; remove this key"
         raise UserError(message, "task.batch_size")
-    if config.task.has_batch_size and is_fixed and config.task.batch_size != size:
+    if is_different and (loader.batch_size is None or loader.has_ready_batches):
         source = "data set" if loader.has_ready_batches else "batch_sampler"
         raise UserError(
             f"the loader's {source} makes the batches, so their size cannot be set; got"
             f" {config.task.batch_size}. Remove this key, and change the {source} instead",
             "task.batch_size",
         )
-    if config.task.has_batch_size:
-        return config
-    if has_scaled_lr(config) and config.task.batch_size != size:
-        raise UserError(
-            f"needs the batch size before the loader is built; set task.batch_size={size}",
-            "scale_lr",
-        )
-    return config.model_copy(update={"task": config.task.model_copy(update={"batch_size": size})})
+    return config

@@ -41,11 +41,11 @@ class EvaluationData:
             sets["validation"] = data, self._validation
         return sets
 
-    def extra_samples(self, is_large: bool) -> tuple[int, int]:
+    def _extra_samples(self) -> tuple[int, int]:
         """Return `record.train_samples` and `record.worker_test_samples`, or their defaults."""
         record = self._config.record
         test_size = None if self._task.test is None else length(self._task.test)
-        train, own = extra_samples(len(self._training.initial_shards), test_size, is_large)
+        train, own = extra_samples(len(self._training.initial_shards), test_size, self._is_large)
         return record.train_samples or train, record.worker_test_samples or own
 
     @property
@@ -63,7 +63,7 @@ class EvaluationData:
         These are all samples of the workers, or a fixed random subset. Empty for a stream.
         """
         samples = torch.cat(self._training.initial_shards)
-        max_samples = self.extra_samples(self._is_large)[0]
+        max_samples = self._extra_samples()[0]
         if len(samples) > max_samples and not self.knows_optimum:
             rng = np.random.default_rng([self._config.seed, _TRAIN_SAMPLES])
             samples = samples[rng.choice(len(samples), max_samples, replace=False).tolist()]
@@ -96,7 +96,7 @@ class EvaluationData:
     @property
     def worker_test_size(self) -> int:
         """The number of test samples on which each worker's local model is evaluated."""
-        return self.extra_samples(self._is_large)[1]
+        return self._extra_samples()[1]
 
     @cached_property
     def own_test(self) -> Sequence[Tensor] | None:
