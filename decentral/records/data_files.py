@@ -41,25 +41,24 @@ def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> An
 
 def paths(config: Config) -> list[str]:
     """Return the distinct paths in a config."""
-    seen: dict[str, str] = {}
-    replace(masked(config.model_dump()), lambda path: seen.setdefault(path, path))
-    return list(seen)
+    return _paths_in(masked(config.model_dump()))
 
 
 def contents(config: Config) -> dict[str, str]:
     """Return the content hash of each file that affects the result of a run, by path."""
-    hashes: dict[str, str] = {}
-    chosen = _sections(config)
-    replace(chosen, lambda path: hashes.setdefault(path, content(path)))
-    return hashes
+    return {path: content(path) for path in _paths_in(_sections(config))}
 
 
 def of_own_code(config: Config) -> list[str]:
     """Return the paths that the config passes to user-defined functions as options."""
+    sections = filter(None, _sections(config).values())
+    return _paths_in([section for section in sections if ":" in str(section.get("name"))])
+
+
+def _paths_in(value: Any) -> list[str]:
+    """Return the distinct paths that `replace` finds in `value`."""
     seen: dict[str, str] = {}
-    for section in _sections(config).values():
-        if section is not None and ":" in str(section.get("name")):
-            replace(section, lambda path: seen.setdefault(path, path))
+    replace(value, lambda path: seen.setdefault(path, path))
     return list(seen)
 
 

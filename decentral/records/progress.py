@@ -365,7 +365,7 @@ def summary_title(summary: Mapping[str, Any]) -> str:
     return f"{summary['name']}: {summary['algorithm']}"
 
 
-def summary_rows(summary: Mapping[str, Any], with_clock: bool = True) -> list[tuple[str, str]]:
+def summary_rows(summary: Mapping[str, Any], with_clock: bool) -> list[tuple[str, str]]:
     """Format a run's summary as (name, value) rows, with its simulated time if `with_clock`."""
     final = summary["final"] or {}
     rows = {

@@ -47,9 +47,7 @@ from decentral.config.defaults import with_earlier_defaults
 from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
-from decentral.core.coordinator.columns import (
-    Record,
-)
+from decentral.core.coordinator.columns import Record
 from decentral.errors import RunError, UserError
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
@@ -86,6 +84,8 @@ MAX_BYTES = 2**26  # for one record, and for small files such as summary.json
 # For metrics.jsonl. A run keeps its records in memory, where they are several times as large.
 MAX_METRICS = max(2**32, psutil.virtual_memory().total // 8)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
+# What reading a missing or damaged JSON file, and looking up its keys, may raise.
+UNREADABLE = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
 
 
 def check(path: Path, outputs: Sequence[str] = ()) -> None:
@@ -122,19 +122,18 @@ def write_format(
 
 def read_version(path: Path) -> tuple[int, int]:
     """Return the major and minor number of the release that last wrote a run."""
-    errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
-    with suppress(*errors), open_file(path / "format.json") as file:
-        major, minor, *_ = json.loads(file.read())["version"].split(".")
+    with suppress(*UNREADABLE):
+        major, minor, *_ = read_json(path / "format.json")["version"].split(".")
         return int(major), int(minor)
     return 0, 1  # the first release wrote no number
 
 
 def read_directions(path: Path) -> Directions:
     """Read the directions of a run's metrics. Up to 0.6.0, only the best model's was stored."""
-    errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
-    with suppress(*errors), open_file(path / "format.json") as file:
-        return {k: v is True for k, v in json.loads(file.read())["greater_is_better"].items()}
-    with suppress(*errors):
+    with suppress(*UNREADABLE):
+        stored = read_json(path / "format.json")["greater_is_better"]
+        return {k: v is True for k, v in stored.items()}
+    with suppress(*UNREADABLE):
         best = read_summary(path)["best"]
         return {metric_of(best["metric"]): best["greater_is_better"] is True}
     return {}
@@ -150,8 +149,7 @@ def check_format(path: Path) -> dict[str, str]:
         UserError: If format.json is damaged, or if a later release wrote a newer format.
     """
     try:
-        with open_file(path / "format.json") as file:
-            info = json.loads(file.read())
+        info = read_json(path / "format.json")
         if info["format"] <= FORMAT:
             return dict(info.get("files", {}))
         writer = f"decentral {info['version']!s:.40}"
@@ -164,8 +162,8 @@ def check_format(path: Path) -> dict[str, str]:
 
 def read_summary(path: Path) -> dict[str, Any]:
     """Read a run's summary.json. Return an empty dict if the run was killed or has not started."""
-    with suppress(OSError, ValueError, RecursionError), open_file(path / "summary.json") as file:
-        if isinstance(summary := json.loads(file.read()), dict):
+    with suppress(OSError, ValueError, RecursionError):
+        if isinstance(summary := read_json(path / "summary.json"), dict):
             return summary
     return {}
 
@@ -318,10 +316,9 @@ class Lines:
     def write(self) -> None:
         """Write the buffered rows. Raise RunError if the file was removed or moved."""
         if self._file is None:
-            if self._unwritten:
-                self.start([])
-            else:
+            if not self._unwritten:
                 return
+            self.start([])
         assert self._file is not None
         if not _is_at(self._file.fileno(), self.path):
             raise RunError(
@@ -578,16 +575,14 @@ def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]
         OSError: If the file exists but cannot be read.
     """
     try:
-        with open_file(run / INITIAL) as file:
-            initial = json.loads(file.read())
+        initial = read_json(run / INITIAL)
         record, worker_metrics = initial["record"], initial["workers"]
     except FileNotFoundError, ValueError, RecursionError, KeyError, TypeError:
         return [], []
     if not _is_record(record) or record["step"] != 0:
         return [], []
-    return [record], [worker_metrics] if _is_workers_row(worker_metrics) and worker_metrics[
-        "step"
-    ] == 0 else []
+    is_valid = _is_workers_row(worker_metrics) and worker_metrics["step"] == 0
+    return [record], [worker_metrics] if is_valid else []
 
 
 def read_workers(run: Path) -> list[dict[str, Any]]:
@@ -669,6 +664,12 @@ def open_file(path: Path, max_bytes: int = MAX_BYTES) -> IO[bytes]:
     file.close()
     problem = f"It has more than {max_bytes} bytes" if is_regular else "Not a regular file"
     raise OSError(errno.EINVAL, problem, str(path))
+
+
+def read_json(path: Path) -> Any:
+    """Parse an untrusted JSON file. See `open_file`."""
+    with open_file(path) as file:
+        return json.load(file)
 
 
 def remove(folder: Path) -> None:

@@ -148,6 +148,10 @@ class Storage:
         """Return the URL of a file or folder in this storage, for messages."""
         return f"{self.url.rstrip('/')}/{name}"
 
+    def _path(self, name: str) -> str:
+        """Return the path of a file or folder in this storage, for the file system."""
+        return f"{self._root}/{name}"
+
     def write(self, name: str, fill: Callable[[IO[bytes]], object]) -> Written:
         """Create the file `name`. Each attempt calls `fill` with the open file to write all of it.
 
@@ -254,7 +258,7 @@ class Storage:
         def attempt() -> list[dict[str, Any]]:
             self._fs.invalidate_cache()  # workers write here too
             with suppress(FileNotFoundError):
-                return self._fs.ls(f"{self._root}/{folder}".rstrip("/"), detail=True)
+                return self._fs.ls(self._path(folder).rstrip("/"), detail=True)
             return []
 
         entries = [] if self._is_linked(folder) else self._request("read", folder, attempt)
@@ -298,7 +302,7 @@ class Storage:
             self._delete(name)
             self._fs.invalidate_cache()
             # S3 refuses to delete single keys in an answer that s3fs ignores.
-            if not self._is_local and self._fs.find(f"{self._root}/{name}"):
+            if not self._is_local and self._fs.find(self._path(name)):
                 raise PermissionError("it is still there; check the permission to delete")
 
         self._request("remove", name, attempt)
@@ -320,7 +324,7 @@ class Storage:
 
     def _try_copy_on_server(self, name: str, target: str) -> bool:
         """Ask the server to copy a file, and return whether the copy is complete."""
-        paths = f"{self._root}/{name}", f"{self._root}/{target}"
+        paths = self._path(name), self._path(target)
         try:
             self._fs.cp_file(*paths)
             self._fs.invalidate_cache()
@@ -338,7 +342,7 @@ class Storage:
             StorageError: If a request fails.
         """
         if self._is_local:
-            paths = f"{self._root}/{folder}", f"{self._root}/{target}"
+            paths = self._path(folder), self._path(target)
             self._request("move", folder, partial(os.renames, *paths))
             return
         for name in sorted(self.files(folder), key=lambda name: name == marker):
@@ -415,7 +419,7 @@ class Storage:
 
     def _delete(self, name: str) -> None:
         """Remove a file, a folder or a link if it exists, but nothing that a link points to."""
-        path = f"{self._root}/{name}"
+        path = self._path(name)
         if not self._is_linked(name.rpartition("/")[0]):
             with suppress(FileNotFoundError):
                 if self._is_linked(name):
@@ -435,7 +439,7 @@ class Storage:
 
     def _create(self, name: str) -> IO[bytes]:
         """Open the file `name` for binary writing, creating its folder. Refuse symbolic links."""
-        path = f"{self._root}/{name}"
+        path = self._path(name)
         if self._is_linked(name):
             raise OSError("it is a link, or in a folder that is one; remove the link")
         try:
@@ -446,7 +450,7 @@ class Storage:
 
     def _open(self, name: str) -> IO[bytes]:
         """Open the file `name` for binary reading. Raise Damaged unless it is a regular file."""
-        path, base = f"{self._root}/{name}", name.rpartition("/")[2]
+        path, base = self._path(name), name.rpartition("/")[2]
         if self._is_linked(name):
             raise Damaged(f"{name} is a link, or in a folder that is one")
         try:

@@ -15,7 +15,7 @@ from decentral.core.coordinator.columns import Record
 from decentral.core.coordinator.failures import Failure
 from decentral.errors import RunError
 from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import INCIDENTS, RunDirectory, open_file, write_atomically
+from decentral.records.run_directory import INCIDENTS, RunDirectory, read_json, write_atomically
 from decentral.utils.masking import masked, without
 from decentral.utils.messages import keep_warning, receiver
 
@@ -143,8 +143,8 @@ class RecordWriter:
 def _incidents_until(path: Path, step: int) -> tuple[list[Any], list[str]]:
     """Read the worker failures up to `step`, and the warnings, of the run in `path`."""
     for name in ("summary.json", INCIDENTS) if step else ():
-        with suppress(*UNREADABLE), open_file(path / name) as file:
-            stored = json.loads(file.read())
+        with suppress(*UNREADABLE):
+            stored = read_json(path / name)
             failures = [each | {"lost": [*each["lost"]]} for each in stored["failures"]]
             warnings = [*map(str, stored.get("warnings", ()))]
             return [each for each in failures if each["step"] <= step], warnings
@@ -154,9 +154,9 @@ def _incidents_until(path: Path, step: int) -> tuple[list[Any], list[str]]:
 def _earlier_changes(path: Path) -> list[dict[str, Any]]:
     """Read the settings that earlier resumes of the run in `path` have changed."""
     for name in (INCIDENTS, "summary.json"):
-        with suppress(*UNREADABLE), open_file(path / name) as file:
+        with suppress(*UNREADABLE):
             return [
                 each | {"step": int(each["step"]), "key": str(each["key"]), "new": each["new"]}
-                for each in json.loads(file.read())["changes"]
+                for each in read_json(path / name)["changes"]
             ]
     return []
