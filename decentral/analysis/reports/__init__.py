@@ -26,7 +26,6 @@ from decentral.utils.messages import Receiver, sent_to
 __all__ = ["write"]
 
 PAGE = "report.html"
-MAX_CURVES = 8  # curves of each condition that are visible when the page opens
 MAX_DRAWN = 24  # curves in a panel of a PNG or SVG file; with 80, the layout takes minutes
 MAX_PANELS = 12
 
@@ -112,7 +111,6 @@ def write(
         allowed = ", ".join(axis.name for axis in axes)
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
     for_papers = tables.for_papers(results, columns)
-    visible = [row for _, rows in results.panels for row in rows[:MAX_CURVES]]
     with sent_to(note, show_warning):
         topologies = networks.networks(ranked, runs_code=runs_code)
     if figures and not _can_draw():
@@ -137,9 +135,7 @@ def write(
         ),
         "table.tex": tables.latex([*for_papers, *grid_tables, *stages, *verdicts]),
         "table.csv": tables.comma_separated(results),
-        PAGE: page.html(
-            results, charts, axes, visible, topologies, x, notes, filters, crossed, warnings
-        ),
+        PAGE: page.html(results, charts, axes, topologies, x, notes, filters, crossed, warnings),
     }
     out = expand_home(out)
     for folder in (out, out / "figures"):

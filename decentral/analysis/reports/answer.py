@@ -18,7 +18,6 @@ from decentral.analysis.results import alike, conditions
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group, by_method
 from decentral.analysis.results.judging import JUDGED
-from decentral.analysis.results.scores import Column
 from decentral.analysis.results.verdicts import OPEN, Answer, Standing, Verdict
 from decentral.utils.units import first_few, written
 
@@ -104,8 +103,11 @@ def standings(results: Results, *, is_narrow: bool = False) -> list[Table]:
     rows = []
     bold = set()
     for answer, (_, listed) in zip(answers, sections, strict=True):
-        values = [_values(results, column, listed, is_narrow) for column in metrics]
+        cells = [results.groups[each.row].runs for each in listed]
+        values = [format_column(column, cells) for column in metrics]
         for standing, *texts in zip(listed, *values, strict=True):
+            if is_narrow:
+                texts = [text.partition(" ± ")[0] for text in texts]
             if standing.verdict in (Verdict.BEST, Verdict.EQUAL):
                 bold.add((len(rows), len(head) - 1))
             group = results.groups[standing.row]
@@ -135,13 +137,6 @@ def cost_text(results: Results, name: str, group: Group) -> str:
     column = next(column for column in results.columns if column.name == name)
     values = [*column.by_seed(group.runs).values()]
     return written(fmean(values), column.unit, 3) if values else "–"
-
-
-def _values(
-    results: Results, column: Column, listed: Sequence[Standing], only_means: bool
-) -> list[str]:
-    texts = format_column(column, [results.groups[each.row].runs for each in listed])
-    return [text.partition(" ± ")[0] for text in texts] if only_means else texts
 
 
 def _remarks(results: Results) -> Iterator[str]:

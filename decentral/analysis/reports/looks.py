@@ -82,8 +82,7 @@ def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> li
         variants.setdefault(method, []).append(variant)
     if len(variants) == 1 and len(curves) > 1:
         (names,) = variants.values()
-        numbers = {variant: i for i, variant in enumerate(names)}
-        return [_numbered(numbers[variant]) for _, variant in curves]
+        return [_numbered(names.index(variant)) for _, variant in curves]
     looks: dict[str, Look] = {}
     for method in sorted({*variants, *methods}, key=lambda name: (_method_index(name), name)):
         wanted = look_of(method)

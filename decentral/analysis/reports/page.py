@@ -34,18 +34,20 @@ from decentral.topology.draw import FRAME
 from decentral.utils.masking import masked
 from decentral.utils.version import VERSION
 
+PACKAGE = "decentral.analysis.reports"
+MAX_CURVES = 8  # curves of each condition that are visible when the page opens
+
 
 def html(
     results: Results,
     charts: Sequence[Chart],
     axes: Sequence[Axis],
-    visible: Sequence[int],
     networks: Sequence[Network],
     x: str,
     noted: Sequence[str],
-    chosen: str = "",
-    crossed: Sequence[Table] = (),
-    warnings: Sequence[str] = (),
+    chosen: str,
+    crossed: Sequence[Table],
+    warnings: Sequence[str],
 ) -> str:
     """Render the report as HTML.
 
@@ -53,7 +55,6 @@ def html(
         results: The final results of all groups.
         charts: The charts to draw.
         axes: The horizontal axes that the reader can switch between.
-        visible: Indices of the groups whose curves are visible initially.
         networks: The pictures of the topologies.
         x: Name of the initial horizontal axis.
         noted: Messages about what the report leaves out.
@@ -62,14 +63,13 @@ def html(
         warnings: Warnings of the runs and their sweeps.
     """
     environment = jinja2.Environment(
-        loader=jinja2.PackageLoader("decentral.analysis.reports", "."),
+        loader=jinja2.PackageLoader(PACKAGE, "."),
         autoescape=True,
         trim_blocks=True,
         lstrip_blocks=True,
         undefined=jinja2.StrictUndefined,
     )
-    files = resources.files("decentral.analysis.reports")
-    script = files.joinpath("page.js").read_text(encoding="utf-8")
+    script = resources.read_text(PACKAGE, "page.js")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     groups = results.groups
     runs = runs_of(groups)
@@ -83,8 +83,8 @@ def html(
     return environment.get_template("page.html").render(
         script=Markup(script),
         script_hash=digest,
-        style=Markup(files.joinpath("page.css").read_text(encoding="utf-8")),
-        data=Markup(_data(results, charts, axes, visible, x)),
+        style=Markup(resources.read_text(PACKAGE, "page.css")),
+        data=Markup(_data(results, charts, axes, x)),
         results=results,
         answer=paragraph(results),
         verdicts=[*standings(results), *transient_stages(results)],
@@ -118,26 +118,30 @@ def html(
     )
 
 
-def _data(
-    results: Results, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
-) -> str:
+def _data(results: Results, charts: Sequence[Chart], axes: Sequence[Axis], x: str) -> str:
     """Serialize the chart data as JSON that is safe to embed in a script element.
 
-    `visible` holds the indices of the curves shown initially, and `x` names the initial axis.
+    `x` names the initial axis.
     """
-    looks = looks_of(results)
+    visible = [row for _, rows in results.panels for row in rows[:MAX_CURVES]]
     groups = [
         {
             "label": results.legend(place),
             "shown": place in visible,
-            "colour": looks[place].colour,
-            "dash": " ".join(map(str, DASHES[looks[place].dash])),
+            "colour": look.colour,
+            "dash": " ".join(map(str, DASHES[look.dash])),
         }
-        for place in range(len(results.groups))
+        for place, look in enumerate(looks_of(results))
     ]
-    drawn = {"axes": [*map(asdict, axes)], "charts": [*map(asdict, charts)]}
+    content = {
+        "x": x,
+        "groups": groups,
+        "panels": [rows for _, rows in results.panels],
+        "axes": [*map(asdict, axes)],
+        "charts": [*map(asdict, charts)],
+    }
     text = json.dumps(
-        {"x": x, "groups": groups, "panels": [rows for _, rows in results.panels], **drawn},
+        content,
         separators=(",", ":"),
         allow_nan=False,
         default=lambda array: [float(f"{value:.6g}") for value in array],

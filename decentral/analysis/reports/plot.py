@@ -109,10 +109,10 @@ def draw(
     y: Scale,
     *,
     text: Callable[[str], str] = plain,
-    kind: Kind = "line",
+    kind: Kind,
     size: tuple[float, float | None] | None = None,
     style: Style = (STYLE,),
-    together: Sequence[Sequence[int]] | None = None,
+    together: Sequence[Sequence[int]],
 ) -> StyledFigure:
     """Draw curves in one or more panels that share both axes.
 
@@ -180,10 +180,7 @@ def draw(
             is_zero = y.log and not any((mean > 0).any() for mean in means)
             label = text(labels[group]) + (" (0)" if is_zero else "")
             handles[group] = Line2D([], [], label=label, **_line_style(looks[group], kind))
-        blocks = [
-            [handles[g] for g in block_indices if g in handles]
-            for block_indices in together or [[*handles]]
-        ]
+        blocks = [[handles[g] for g in indices if g in handles] for indices in together]
         blocks = [block for block in blocks if block]
         legend = _add_legend(figure, blocks, width)
         panel_inches = num_rows * PANEL_ASPECT * width / num_columns

@@ -118,10 +118,12 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     if columns is None:
         columns = sorted(results.columns, key=lambda column: column is not results.main)
     shown = [column for column in columns if any(column.by_seed(g.runs) for g in results.groups)]
-    texts = {"": [*results.variants]}
-    texts["runs"] = [group.status for group in results.groups]
-    is_main_shown = any(column is results.main for column in shown)
-    table = [*texts.items(), *settings_columns(results).items()]
+    is_main_shown = results.main in shown
+    table = [
+        ("", [*results.variants]),
+        ("runs", [group.status for group in results.groups]),
+        *settings_columns(results).items(),
+    ]
     budgeted = {run.budget.column for run in runs_of(results.groups) if run.budget}
     best = set()
     for column in shown:
@@ -432,12 +434,22 @@ def latex(tables: Sequence[Table]) -> str:
         for place, heading in sorted(table.headings.items(), reverse=True):
             text = rf"\emph{{{latex_text(heading)}}}"
             rows.insert(place, rf"\multicolumn{{{len(table.head)}}}{{l}}{{{text}}} \\")
-        lines += [r"\begin{table}", r"\centering", rf"\caption{{{latex_text(table.caption)}}}"]
-        lines += [r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"]
         alignment = "".join("l" if at in table.words else "r" for at in range(len(table.head)))
-        lines += [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
-        lines += [" & ".join(map(_latex_head, table.head)) + r" \\"]
-        lines += [r"\midrule", *rows, r"\bottomrule", r"\end{tabular}}", r"\end{table}", ""]
+        lines += [
+            r"\begin{table}",
+            r"\centering",
+            rf"\caption{{{latex_text(table.caption)}}}",
+            r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
+            rf"\begin{{tabular}}{{{alignment}}}",
+            r"\toprule",
+            " & ".join(map(_latex_head, table.head)) + r" \\",
+            r"\midrule",
+            *rows,
+            r"\bottomrule",
+            r"\end{tabular}}",
+            r"\end{table}",
+            "",
+        ]
     return "\n".join(lines)
 
 

@@ -4,6 +4,7 @@ import difflib
 import re
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -32,10 +33,9 @@ def choose(runs: Sequence[Run], only: Sequence[str], where: Sequence[str]) -> li
     Raises:
         UserError: If no run has one of the keys, or if no run matches.
     """
-    names = [run.point.method for run in runs]
-    chosen = [run for run, name in zip(runs, names, strict=True) if _is_named(run, name, only)]
+    chosen = [run for run in runs if _is_named(run, only)]
     if not chosen:
-        known = _listed(names)
+        known = _listed(run.point.method for run in runs)
         raise UserError(f"no run is called {' or '.join(only)}; there are {known}", "--only")
     wanted: dict[str, list[Any]] = {}
     for word in where:
@@ -62,12 +62,15 @@ def choose(runs: Sequence[Run], only: Sequence[str], where: Sequence[str]) -> li
                 f"no run has {key}={' or '.join(map(str, values))}; there are {_listed(actual)}"
             )
             raise UserError(message, "--where")
-        left_out = [run for run, fits in zip(chosen, matches, strict=True) if not fits]
-        without = [run for run in left_out if value_of(flat(run.config), key) is None]
+        without = [
+            run.point.method
+            for run, value, fits in zip(chosen, actual, matches, strict=True)
+            if value is None and not fits
+        ]
         if without:
-            names = _listed(run.point.method for run in without)
+            names = _listed(without)
             say(f"{names}: left out, because there is no {key}; to see all, add --where {key}=null")
-        chosen = [run for run, fits in zip(chosen, matches, strict=True) if fits]
+        chosen = list(compress(chosen, matches))
     return chosen
 
 
@@ -106,8 +109,8 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
     return compared, [run for run in runs if run.point.length not in (None, 1)]
 
 
-def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
-    names = name, run.path.resolve().name
+def _is_named(run: Run, patterns: Sequence[str]) -> bool:
+    names = run.point.method, run.path.resolve().name
     return not patterns or any(
         fnmatchcase(candidate, pattern) for candidate in names for pattern in patterns
     )

@@ -10,7 +10,7 @@ from decentral.analysis.results.groups import (
     by_method,
     differing,
     label_words,
-    name,
+    shared_names,
     without,
 )
 
@@ -36,7 +36,9 @@ def contests(
     configs = [_conditions(group, picked) for group in groups]
     keys = _varied(groups, picked, by_model)
     found = {}
-    for config in sorted(configs, key=lambda config: [_order(config.get(key)) for key in keys]):
+    for config in sorted(
+        configs, key=lambda config: [numbers_first(config.get(key)) for key in keys]
+    ):
         if "workers" in config:
             rows = [row for row, other in enumerate(configs) if _matches(other, config, keys)]
             found[tuple(rows)] = Contest(", ".join(label_words(config, keys)), rows)
@@ -66,9 +68,7 @@ def variants(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
         (g.method, {k: v for k, v in without(g.config, picked).items() if k not in omitted})
         for g in groups
     ]
-    distinct = {repr(setting): setting for setting in settings}
-    known = dict(zip(distinct, name([*distinct.values()]), strict=True))
-    labels = [known[repr(setting)] for setting in settings]
+    labels = shared_names(settings)
     is_ambiguous = any(len({labels[row] for row in rows}) < len(rows) for _, rows in shown)
     return [group.label for group in groups] if len(shown) == 1 or is_ambiguous else labels
 
@@ -76,10 +76,11 @@ def variants(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
 def on_common_seeds(groups: Sequence[Group]) -> list[Group]:
     """Return `groups` without the additional seeds of finalists, unless all groups have them."""
     common = set.intersection(*({run.config.seed for run in group.runs} for group in groups))
-    return [
-        replace(g, runs=[run for run in g.runs if run.config.seed not in seeds - common] or g.runs)
-        for g, seeds in zip(groups, _additional_seeds(groups), strict=True)
-    ]
+    paired = []
+    for group in groups:
+        runs = [run for run in group.runs if not run.is_additional or run.config.seed in common]
+        paired.append(replace(group, runs=runs or group.runs))
+    return paired
 
 
 def baselines(
@@ -143,11 +144,6 @@ def set_by_methods(groups: Sequence[Group], picked: Collection[str]) -> list[str
     return [key for key in differing(configs) if key not in varied and len(by_method(groups)) > 1]
 
 
-def _additional_seeds(groups: Sequence[Group]) -> list[set[int]]:
-    """Return the seeds that each group has only because it is a finalist."""
-    return [{run.config.seed for run in group.runs if run.is_additional} for group in groups]
-
-
 def _varied(groups: Sequence[Group], picked: Collection[str], by_model: bool = False) -> list[str]:
     """Return the keys of the conditions that vary within a method."""
     methods = by_method(groups)
@@ -159,7 +155,7 @@ def _varied(groups: Sequence[Group], picked: Collection[str], by_model: bool = F
     return [key for key in differing(configs) if key in varied]
 
 
-def _order(value: Any) -> tuple[bool, float, str]:
+def numbers_first(value: Any) -> tuple[bool, float, str]:
     """Return a sort key that puts numbers first, by value."""
     return (False, value, "") if isinstance(value, int | float) else (True, 0, str(value))
 

@@ -47,9 +47,8 @@ def contents_of(
         key = min(picked)
         option = shell_words("--where", f"{key}=*")
         say(f"runs without the sweep's best {key}: {others}; to see all, {option}")
-    if not best:
-        option = shell_words("--where", f"{min(picked)}=*")
-        raise UserError(f"none of these runs was picked; add {option}", "DIR")
+        if not best:
+            raise UserError(f"none of these runs was picked; add {option}", "DIR")
     best, references = choice.split_references(best, only)
     grouped = groups.group(phases.aligned(best), picked=picked)
     # Choose the baseline before ranking. A baseline that was the best by chance would make the

@@ -353,6 +353,13 @@ def name(groups: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
     ]
 
 
+def shared_names(variants: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
+    """Label (method, config) pairs like `name`, but give equal pairs the same label."""
+    distinct = {repr(variant): variant for variant in variants}
+    labels = dict(zip(distinct, name([*distinct.values()]), strict=True))
+    return [labels[repr(variant)] for variant in variants]
+
+
 def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list[str]:
     """Return `keys` without those that only repeat an earlier key.
 

@@ -65,9 +65,8 @@ def _compares_ema(runs: Sequence[Run]) -> bool:
     """Return whether `runs` differ in `ema`, or did so before their sweep picked its value."""
     if len({str(run.config.ema) for run in runs}) > 1:
         return True
-    grids = [sweep.compare.grid for sweep in sweeps_of(runs)]
     return any(
         key.partition(".")[0] == "ema" and len(values) > 1
-        for grid in grids
-        for key, values in grid.items()
+        for sweep in sweeps_of(runs)
+        for key, values in sweep.compare.grid.items()
     )

@@ -30,22 +30,21 @@ def main_columns(groups: Sequence[Group]) -> tuple[Column, Column] | None:
     The criterion selects winners and finalists. It is the validation counterpart of the main result
     if all runs have one, so that the test set takes no part in the selection, or else that result.
     """
-    if (metric := _main_metric(groups)) is None:
-        return None
     runs = [run for group in groups for run in group.finished]
+    if (metric := _main_metric(groups, runs)) is None:
+        return None
     main = judged(metric, groups, runs)
     validation = judged(metric.replace("eval_", VALIDATION, 1), groups, runs)
     values = [validation.value(run) for run in runs if not run.diverged]
     return main, validation if values and all(map(math.isfinite, values)) else main
 
 
-def _main_metric(groups: Sequence[Group]) -> str | None:
-    """Return the metric of the main result, or None if none is recorded.
+def _main_metric(groups: Sequence[Group], runs: Sequence[Run]) -> str | None:
+    """Return the metric of the main result of the finished `runs`, or None if none is recorded.
 
     This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
     validation metric is replaced by its test metric, because tuning biases the validation metric.
     """
-    runs = [run for group in groups for run in group.finished]
     known = {*names.measured(groups)}
     # Runs of earlier releases lack the columns of OF_TRAINING, and some models have no accuracy.
     known -= {name for name in OF_TRAINING if any(name not in run.columns for run in runs)}
@@ -130,10 +129,11 @@ def best_of(
     """Return the best of the `shown` rows in each contest, unless all tie or it is unresolved."""
     best = set()
     for contest in contests:
-        if len({*contest.rows} & {*shown}) > 1:
+        competing = {*contest.rows}.intersection(shown)
+        if len(competing) > 1:
             ranked = [row for row in rank(groups, contest.rows, column) if row in shown]
             # A rival that has missed a target at a lower cost might still reach it first.
-            others = {*contest.rows}.intersection(shown).difference(ranked[:1])
+            others = competing.difference(ranked[:1])
             rivals = [groups[row] for row in others if groups[row].flaw is None]
             if ranked and any(is_unresolved(groups[ranked[0]], each, column) for each in rivals):
                 continue

@@ -4,7 +4,6 @@ A damaged directory raises a UserError that describes the damage.
 """
 
 import hashlib
-import json
 import math
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -396,8 +395,7 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
 def _summary(path: Path) -> tuple[str, str | None, list[str]]:
     """Read the status, the description of the data, and the warnings from summary.json."""
     try:
-        with records.open_file(path) as file:
-            summary = json.loads(file.read())
+        summary = records.read_json(path)
         status = summary["status"]
         data = str(summary["data"]) if "data" in summary else None
         warnings = [str(line) for line in summary.get("warnings", ())]

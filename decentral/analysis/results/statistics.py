@@ -137,7 +137,7 @@ def corrected(
 
     Args:
         tests: The tests. None is a pair without a test, which still counts as a comparison.
-        weights: See `holm`.
+        weights: See `holm`. By default, all tests have the same weight.
     """
     shares = [1.0] * len(tests) if weights is None else weights
     p = [1.0 if test is None else test.p for test in tests]
@@ -153,13 +153,13 @@ def corrected(
     return results
 
 
-def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[float]:
+def holm(p: Sequence[float], weights: Sequence[float]) -> list[float]:
     """Correct p-values for multiple comparisons with the weighted Holm method.
 
     A p-value with a larger weight is corrected less. See Holm 1979, Scandinavian Journal of
     Statistics 6.
     """
-    shares = np.ones(len(p)) if weights is None else np.array(weights)
+    shares = np.array(weights)
     order = np.argsort(p / shares)
     corrected = np.empty(len(p))
     # The weight of each p-value and all larger ones.

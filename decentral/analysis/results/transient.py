@@ -119,11 +119,14 @@ def stages(groups: Sequence[Group], contests: Sequence[Contest]) -> dict[int, St
     found = {}
     rivals = {row: [groups[other] for other in rows] for _, rows in contests for row in rows}
     for row, group in enumerate(groups):
-        references = sorted(filter(is_parallel, rivals[row]), key=lambda other: other.label)
+        references = filter(is_parallel, rivals[row])
         candidates = [other for other in references if problem(other) == problem(group)]
         if candidates and not is_parallel(group) and group.runs[0].budget is None:
-            changes = [len(differing([group.config, other.config])) for other in candidates]
-            if stage := _stage_of(group, candidates[changes.index(min(changes))]):
+            closest = min(
+                candidates,
+                key=lambda other: (len(differing([group.config, other.config])), other.label),
+            )
+            if stage := _stage_of(group, closest):
                 found[row] = stage
     return found
 

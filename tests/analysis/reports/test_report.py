@@ -84,15 +84,15 @@ def test_there_is_no_test_without_spread_or_values():
 
 
 def test_holm_corrects_for_many_comparisons():
-    assert holm([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
-    assert holm([0.6, 0.9]) == pytest.approx([1, 1])
-    assert holm([]) == []
+    assert holm([0.01, 0.04, 0.03], [1, 1, 1]) == pytest.approx([0.03, 0.06, 0.06])
+    assert holm([0.6, 0.9], [1, 1]) == pytest.approx([1, 1])
+    assert holm([], []) == []
 
 
 def test_holm_corrects_a_p_value_with_more_weight_less():
     """By hand: 0.01 * 4/3, then 0.02 * 1/1."""
     assert holm([0.02, 0.01], [1, 3]) == pytest.approx([0.02, 0.04 / 3])
-    assert holm([0.01, 0.04, 0.03], [2, 2, 2]) == holm([0.01, 0.04, 0.03])
+    assert holm([0.01, 0.04, 0.03], [2, 2, 2]) == holm([0.01, 0.04, 0.03], [1, 1, 1])
 
 
 @pytest.mark.slow

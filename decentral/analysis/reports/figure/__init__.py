@@ -21,11 +21,11 @@ from decentral.analysis.reports.figure.selection import (
     Chosen,
     Texts,
     axes_of,
-    caveats,
     choose_runs,
     default_y,
     known_columns,
     result_of,
+    warn_of_caveats,
 )
 from decentral.analysis.reports.figure.table import table
 from decentral.analysis.reports.grids import METHOD, value
@@ -167,26 +167,26 @@ def figure(
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     with sent_to(say) as receiver:
         selection = choose_runs(directories, only, where, {x, panels or "", *by})
-    y = y or default_y(selection.groups)
+    run_groups = selection.groups
+    y = y or default_y(run_groups)
     if spread == "workers" and not y.endswith("_workers"):
         raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
-    run_groups = selection.groups
-    keys = parts.keys(run_groups)
     parts.check_keys(run_groups, by, "--group")
     parts.check_keys(run_groups, [panels or METHOD], "--panels")
     known = _known_axes(run_groups, x, y)
     y_axis = choose(known, y, "--y", "column")
     shown = f"{y}_workers" if x == WORKER else y_axis.column
     compared = f"{y}_worst" if x == WORKER or spread == "workers" else shown
-    for warning in caveats(run_groups, shown, compared):
-        receiver.warn(warning)
-    x_key = x if x in keys else None
-    labels = _as_replacements(labels)
+    warn_of_caveats(receiver, run_groups, shown, compared)
+    x_key = x if x in parts.keys(run_groups) else None
+    if isinstance(labels, Mapping):
+        labels = [f"{text}={new}" for text, new in labels.items()]
+    labels = choice.as_list(labels)
     arranged, titles = _arrange(selection, by, panels, x_key, labels)
     panel_values = [*titles] or [None]
     names = _curve_names(arranged, selection, only, by)
     messages: dict[str, None] = {}  # an ordered set, because a curve may be in several panels
-    if x in keys:
+    if x_key is not None:
         places = parts.ordered([part.place for part in arranged], selection.wanted[x])
         x_scale, coordinates = _scale_of_key(x, places, log_x)
         kind = "names" if any(isinstance(place, str) for place in places) else "points"
@@ -225,7 +225,7 @@ def figure(
         raise UserError(f"no run has a finite {y_axis.title}", "--y")
     if log_y is None:
         log_y = curves.is_log(y_axis.column, means, run_groups) and (
-            x in keys or y_axis not in columns.AXES
+            x_key is not None or y_axis not in columns.AXES
         )
 
     paths = {title: panel for panel, title in titles.items() if isinstance(panel, str)}
@@ -256,13 +256,6 @@ def figure(
     )
     texts.check()
     return figure
-
-
-def _as_replacements(labels: Mapping[str, str] | str | Sequence[str]) -> list[str]:
-    """Return the `labels` of `figure` in the form `TEXT=NEW`."""
-    if isinstance(labels, Mapping):
-        return [f"{text}={new}" for text, new in labels.items()]
-    return choice.as_list(labels)
 
 
 def _arrange(

@@ -99,9 +99,7 @@ def arrange(
         outside += [option for key in outside for option in _implied_options(run_groups, key)]
         rest = [groups.without(group.config, outside) for group in run_groups]
         methods = ["" if METHOD in (panels, x) else group.method for group in run_groups]
-        different = {repr(variant): variant for variant in zip(methods, rest, strict=True)}
-        labels = dict(zip(different, groups.name(list(different.values())), strict=True))
-        curves = [labels[repr(variant)] for variant in zip(methods, rest, strict=True)]
+        curves = groups.shared_names([*zip(methods, rest, strict=True)])
     return [
         CurvePart(
             group, curve, *(None if key is None else value(group, key) for key in (panels, x))
@@ -204,12 +202,10 @@ def ordered(values: Iterable[Any], wanted: Sequence[str] = ()) -> list[Any]:
     Values that match the glob patterns in `wanted` come first, in the order of the patterns.
     Otherwise, numbers come before strings.
     """
-
-    def rank(value: Any) -> tuple[Any, ...]:
-        is_number = isinstance(value, int | float)
-        return match_index(wanted, value), not is_number, value if is_number else 0, str(value)
-
-    return sorted(set(values) - {None}, key=rank)
+    return sorted(
+        set(values) - {None},
+        key=lambda value: (match_index(wanted, value), conditions.numbers_first(value)),
+    )
 
 
 def match_index(wanted: Sequence[str], value: Any) -> int:

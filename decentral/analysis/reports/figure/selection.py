@@ -1,7 +1,7 @@
 """Select the runs, columns and texts of a figure or table."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +21,7 @@ from decentral.analysis.results.groups import Group, recorded_columns, runs_of
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.scores import Column, cost
 from decentral.errors import UserError
-from decentral.utils.messages import say
+from decentral.utils.messages import Receiver, say
 
 
 class Chosen(NamedTuple):
@@ -113,11 +113,14 @@ class Texts:
                 )
 
 
-def caveats(run_groups: Sequence[Group], shown: str, compared: str) -> Iterator[str]:
-    """Yield the warnings about showing the column `shown`, and comparing runs by `compared`."""
-    yield from phases.warnings(run_groups, [shown])
+def warn_of_caveats(
+    receiver: Receiver, run_groups: Sequence[Group], shown: str, compared: str
+) -> None:
+    """Warn if showing the column `shown`, or comparing runs by `compared`, may mislead."""
+    for warning in phases.warnings(run_groups, [shown]):
+        receiver.warn(warning)
     if noise := worker_noise.explanation(run_groups, [compared]):
-        yield noise
+        receiver.warn(noise)
 
 
 def default_y(run_groups: Sequence[Group]) -> str:
@@ -146,13 +149,13 @@ def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:
     """Return the plottable columns by name, including aliases such as `bytes` and `time`."""
     axes = curves.axes(run_groups)
     recorded = recorded_columns(run_groups)
+    asked = {name for run in runs_of(run_groups) for name in run.asked}
     names = [
         *columns.measured(run_groups),
         *columns.monitors(run_groups),
         *(name for name in columns.SETTINGS if name in recorded),
+        *sorted(asked),
     ]
-    asked = {name for run in runs_of(run_groups) for name in run.asked}
-    names += [name for name in sorted(asked) if name not in names]
     by_name, by_column = ({getattr(a, of): a for a in axes} for of in ("name", "column"))
     if "rounds_closed" in recorded:  # recorded by sites
         by_column["rounds_closed"] = by_name["rounds"]

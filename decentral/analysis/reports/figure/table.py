@@ -8,11 +8,11 @@ from decentral.analysis.reports import grids
 from decentral.analysis.reports.figure import parts
 from decentral.analysis.reports.figure.selection import (
     Texts,
-    caveats,
     choose_runs,
     default_y,
     known_columns,
     result_of,
+    warn_of_caveats,
 )
 from decentral.analysis.reports.tables import Table
 from decentral.analysis.results import conditions
@@ -57,21 +57,19 @@ def table(
     parts.check_keys(selection.groups, group, "--group")
     parts.check_keys(selection.groups, [x], "--x")
     result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
-    for warning in caveats(selection.groups, result.name, result.name):
-        receiver.warn(warning)
+    warn_of_caveats(receiver, selection.groups, result.name, result.name)
     arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
     order = [*only, *listed_methods(selection.every_run)]
     arranged.sort(key=lambda part: parts.match_index(order, part.group.method))
     rows = list(dict.fromkeys(part.curve for part in arranged))
     places = parts.ordered([part.place for part in arranged], selection.wanted[x])
     texts = Texts(labels, {})
-    titles = parts.texts(x, places)
+    titles = parts.texts(x, places).values()
 
     def group_at(row: int, column: int) -> Group | None:
         return parts.group_at([p for p in arranged if p.curve == rows[row]], places[column])
 
-    heads = [titles[place] for place in places]
-    row_titles, heads = ([texts.replaced(text) or text for text in part] for part in (rows, heads))
+    row_titles, heads = ([texts.replaced(text) or text for text in part] for part in (rows, titles))
     contests = conditions.contests(selection.all_seeds, selection.picked)
     grid = grids.table(result, row_titles, heads, group_at, selection.all_seeds, contests)
     texts.check()
