@@ -24,6 +24,7 @@ from decentral.core.segment import AsyncEvent, Report, Segment
 from decentral.core.stacked import StackedComm
 from decentral.core.weighting import scaled_step
 from decentral.network.matchings import Matchings
+from decentral.training.optim.group_options import options_of, set_options
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.worker_optimizer import load_optimizer
 from decentral.utils.counter_random import hash64
@@ -114,7 +115,7 @@ class Settings:
     ):
         self._optimizer = make_optimizer([torch.zeros(1)])
         self._scheduler = make_scheduler(self._optimizer) if make_scheduler else None
-        self._steps = [self._current_groups()]
+        self._steps = [options_of(self._optimizer)]
 
     def at(self, step: int) -> list[dict[str, Any]]:
         """Return the hyperparameters of each parameter group at `step`."""
@@ -123,17 +124,12 @@ class Settings:
         while len(self._steps) <= step:
             self._optimizer.step()
             self._scheduler.step()
-            self._steps.append(self._current_groups())
+            self._steps.append(options_of(self._optimizer))
         return self._steps[step]
 
     def lr(self, step: int) -> float:
         """Return the learning rate at `step`."""
         return float(self.at(step)[0]["lr"])
-
-    def _current_groups(self) -> list[dict[str, Any]]:
-        """Return a copy of each parameter group's current hyperparameters."""
-        groups = self._optimizer.param_groups
-        return [{k: v for k, v in group.items() if k != "params"} for group in groups]
 
 
 class AsynchronousReplica:
@@ -213,9 +209,7 @@ class AsynchronousReplica:
         if parts := self._gradient.reduction.loss_parts:
             is_worker = torch.arange(len(finished), device=self.x.device) == worker
             self._measured.add_loss_parts(parts, is_worker)
-        options = self._settings.at(number // self.comm.n)
-        for group, values in zip(own.optimizer.param_groups, options, strict=True):
-            group.update(values)
+        set_options(own.optimizer, self._settings.at(number // self.comm.n))
         unused = self._gradient.reduction.unused
         own.unused.fill(False)
         if unused is not None:

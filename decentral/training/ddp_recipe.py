@@ -108,7 +108,9 @@ class DdpRecipe:
     def start(self, replica: Replica) -> None:
         """Add the clipping coefficient to `replica.state`, if the run clips."""
         if replica.passes.gradient.reduction.clip_norm is not None:
-            replica.state[COEFFICIENT] = initial_coefficient(replica.x)
+            x = replica.x
+            dtype = accumulation_dtype(x.dtype)
+            replica.state[COEFFICIENT] = x.new_ones(*x.shape[:-1], 1, dtype=dtype)
 
     @contextmanager
     def following(self, replica: Replica, step: int) -> Iterator[None]:
@@ -246,11 +248,6 @@ def _convert_state(state: Mapping[str, Any], beta2: float, before: int, workers:
     old, new = (n * (1 - longer_beta2(beta2, n) ** steps) for n in (before, workers))
     for name in state.keys() & {"exp_avg_sq", "max_exp_avg_sq"}:
         state[name].mul_(new / old)
-
-
-def initial_coefficient(x: Tensor) -> Tensor:
-    """Return the clipping coefficient before the first step, for the parameters `x`, [..., D]."""
-    return x.new_ones(*x.shape[:-1], 1, dtype=accumulation_dtype(x.dtype))
 
 
 def update_coefficient_(coefficient: Tensor, length: Tensor, max_norm: float) -> None:

@@ -92,7 +92,7 @@ class ParameterSteps:
     def copy_scalars(self, place: slice) -> None:
         """Give the parameters in `x[..., place]` the scalars that the optimizer's state has now."""
         for block in self._tensors(place):
-            state = self._optimizer.state.get(block.whole, {})
+            state = self._state_of(block)
             self._scalars["step"][:, block.parameters] = float(state.get("step", bool(state)))
             self._store_scalars(block, state)
 

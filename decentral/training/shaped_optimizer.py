@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from decentral.training.optim.group_options import options_of, set_options
+
 State = dict[str, Any]
 Create = Callable[[Mapping[str, Tensor]], Optimizer]
 """Creates an optimizer for parameters that are given by name."""
@@ -43,9 +45,9 @@ class ShapedOptimizer(Optimizer):
             first = self._workers[0].instance
         else:
             first = create({name: placeholder(len(shape)) for name, shape in shapes.items()})
-        groups = [group | {"params": []} for group in _copied(_options(first), x.device)]
+        groups = [group | {"params": []} for group in _copied(options_of(first), x.device)]
         super().__init__(groups, first.defaults)
-        self._applied = _options(self)
+        self._applied = options_of(self)
 
     def step(self) -> None:  # type: ignore[override]
         """Step each worker, unless `step_without` leaves it out."""
@@ -67,13 +69,12 @@ class ShapedOptimizer(Optimizer):
     def state_dict(self) -> State:
         """Return the shared options, and each worker's state. Tensors are not copied."""
         self._apply_options()
-        return {"param_groups": _options(self), WORKERS: [w.state_dict() for w in self._workers]}
+        return {"param_groups": options_of(self), WORKERS: [w.state_dict() for w in self._workers]}
 
     def load_state_dict(self, state_dict: State) -> None:
         """Load a copy of a `state_dict` that has the same number of workers."""
-        for group, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
-            group.update(_copied(saved, self._x.device))
-        self._applied = _options(self)
+        set_options(self, _copied(state_dict["param_groups"], self._x.device))
+        self._applied = options_of(self)
         for worker, saved in zip(self._workers, state_dict[WORKERS], strict=True):
             worker.load_state_dict(saved)
 
@@ -91,8 +92,7 @@ class ShapedOptimizer(Optimizer):
         for worker in self._workers:
             if not all(map(_is_finite, tree_leaves(worker.state_dict()["state"]))):
                 worker.restart()
-                for group, options in zip(worker.instance.param_groups, self._applied, strict=True):
-                    group.update(_copied(options, self._x.device))
+                set_options(worker.instance, _copied(self._applied, self._x.device))
 
     def _apply_options(self) -> None:
         """Pass the options that have changed to all instances.
@@ -146,7 +146,7 @@ class _Worker:
         """Return the options, the state of each parameter by name, and any other state."""
         state = self.instance.state
         return {
-            "param_groups": _options(self.instance),
+            "param_groups": options_of(self.instance),
             "state": {name: dict(state[p]) for name, p in self._parameters.items() if p in state},
             "other": {key: value for key, value in state.items() if not isinstance(key, Tensor)},
         }
@@ -171,11 +171,6 @@ def placeholder(dimensions: int = 2) -> Tensor:
 def with_workers(state_dict: State, rows: Sequence[int]) -> State:
     """Return the state_dict of a `ShapedOptimizer` whose worker i has the state of `rows[i]`."""
     return state_dict | {WORKERS: [state_dict[WORKERS][row] for row in rows]}
-
-
-def _options(optimizer: Optimizer) -> list[State]:
-    """Return each parameter group without its parameters."""
-    return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
 
 
 def _copied(state: Any, device: torch.device) -> Any:

@@ -117,11 +117,6 @@ def _epoch_at(position: int, epoch_steps: int | None) -> int | None:
     return None if epoch_steps is None else position // epoch_steps
 
 
-def trial_now(step: int, steps: int, epoch_steps: int | None) -> Now:
-    """Return the argument of the hooks in a trial of `step`."""
-    return Now(step, steps, _epoch_at(step, epoch_steps), {})
-
-
 @torch.no_grad()
 def call_hook(name: str, module: nn.Module, now: Now) -> None:
     """Call the copy of the hook `name` that belongs to `module`."""
@@ -167,7 +162,7 @@ def with_hooks(
     Raises:
         UserError: If `before_step` fails, or if a hook changes objects that workers do not own.
     """
-    first, last = (trial_now(step, steps, epoch_steps) for step in (0, steps - 1))
+    first, last = (Now(step, steps, _epoch_at(step, epoch_steps), {}) for step in (0, steps - 1))
     variables = OuterState(given.hooks.values(), given.model.parameters())
     try:
         unfrozen = _try_hooks(task, given, (first, last), dtype)

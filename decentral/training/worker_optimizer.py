@@ -6,7 +6,7 @@ parameter_steps.py takes all steps.
 """
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
@@ -23,12 +23,10 @@ from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.replica import Replica
 from decentral.core.segment import Segment
 from decentral.training.model.loss_scaling import LossScaling
+from decentral.training.optim.group_options import scheduled_options, set_options
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.training.unused_by_all import UnusedByAll
-
-# The options that a schedule may change. A parameter group may also hold an optimizer's counters.
-SCHEDULED = "lr", "momentum", "betas", "weight_decay"
 
 
 class WorkerOptimizer(LocalOptimizer):
@@ -60,10 +58,7 @@ class WorkerOptimizer(LocalOptimizer):
     ):
         super().__init__(gradient, make_optimizer, counted)
         self.scaling = scaling
-        self._initial_options = [
-            {key: group[key] for key in SCHEDULED if key in group}
-            for group in self.optimizer.param_groups
-        ]
+        self._initial_options = scheduled_options(self.optimizer)
         self.schedule_lead = 0
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
         self.steps = ParameterSteps(self.optimizer, gradient.parameters, gradient.layout)
@@ -156,7 +151,9 @@ class WorkerOptimizer(LocalOptimizer):
             self._has_applied_new_lr = True
         self._move_schedule(segment, segment.start)
         if (reduce := segment.reduce_lr) is not None:
-            self._set_options([{"lr": reduce(each["lr"])} for each in self._initial_options])
+            set_options(
+                self.optimizer, [{"lr": reduce(each["lr"])} for each in self._initial_options]
+            )
         self._scale(segment)
         try:
             yield
@@ -173,7 +170,7 @@ class WorkerOptimizer(LocalOptimizer):
 
     def _restart_schedule(self, finished: int) -> None:
         """Return to the configured rates and the schedule's start, after `finished` steps."""
-        self._set_options(self._initial_options)
+        set_options(self.optimizer, self._initial_options)
         if self._make_scheduler is None:
             return
         for group in self.optimizer.param_groups:
@@ -213,12 +210,8 @@ class WorkerOptimizer(LocalOptimizer):
 
     def _unscale(self) -> None:
         if self._unscaled:
-            self._set_options(self._unscaled)
+            set_options(self.optimizer, self._unscaled)
             self._unscaled = []
-
-    def _set_options(self, options: Sequence[Mapping[str, Any]]) -> None:
-        for group, values in zip(self.optimizer.param_groups, options, strict=True):
-            group.update(values)
 
     def start_step(self, step: int, comm: Comm, correction: Tensor | None) -> Callable[[], None]:
         skips = None if self.passes.weights is None else self.passes.weights == 0

@@ -67,7 +67,7 @@ class ChangedTensors:
         self.values = ChangedValues(model, loss)
 
     def of_worker(
-        self, model: nn.Module, loss: Any, frozen: Callable[[], Collection[str]] = tuple
+        self, model: nn.Module, loss: Any, frozen: Callable[[], Collection[str]]
     ) -> WorkerTensors:
         """Return access to the tensors of a process's only worker."""
         return WorkerTensors(

@@ -217,10 +217,8 @@ class ChangedValues:
         for holder, key, path in self._changes(model, None):
             if _is_activation(holder.entries[key]):
                 continue
-            try:
+            with suppress(_CannotStore):
                 state[path] = self._stored(path, holder.entries[key], for_cpu=True)
-            except _CannotStore:
-                continue
         return state
 
     def _changes(self, model: nn.Module, loss: Any) -> Iterator[tuple[_Holder, str, str]]:

@@ -339,8 +339,7 @@ def evenly_spaced(tensor: Tensor, count: int = 256) -> Tensor:
 def _shard(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or a plain tensor itself."""
     # Only a DTensor has this attribute. Importing DTensor for isinstance takes over a second.
-    shard = getattr(tensor, "_local_tensor", None)
-    return tensor if shard is None else shard
+    return getattr(tensor, "_local_tensor", tensor)
 
 
 def is_misaligned_pair(view: Tensor) -> bool:

@@ -33,7 +33,7 @@ def has_tensors_to_move(function: Any) -> bool:
     return any(isinstance(each, Tensor) and each.is_cpu and each.ndim for each in tensors)
 
 
-def move_function_(function: Any, device: str, shared: Collection[Any] = ()) -> None:
+def move_function_(function: Any, device: str, shared: Collection[Any]) -> None:
     """Move the modules of `function`, and the tensors that a `partial` passes by name, in place.
 
     Other tensors stay, as in `Module.to`. So do the `shared` objects, which are the user's own.

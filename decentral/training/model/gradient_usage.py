@@ -1,7 +1,6 @@
 """Observes which parameters get a gradient, where `grad` is a zeroed view and never None."""
 
 from collections.abc import Sequence
-from functools import partial
 
 from torch import Tensor
 from torch.autograd.graph import Node, get_gradient_edge
@@ -22,20 +21,16 @@ class GradientUsage:
 
     def watch(self, index: int, parameter: Tensor) -> None:
         """Watch `parameter`, which requires a gradient, for as long as this object exists."""
+        # The hook must not refer to `self`, since Python cannot collect a cycle through autograd.
+        used, bypassed = self.used, self.bypassed
+
+        def note(given: Sequence[Tensor | None]) -> None:
+            if given[0] is None:
+                bypassed.add(index)
+            elif parameter.requires_grad:
+                used.add(index)
+
         # Unlike a hook of the tensor, this one is not copied with the module.
         accumulator = get_gradient_edge(parameter).node
-        accumulator.register_prehook(partial(_note, self.used, self.bypassed, index, parameter))
+        accumulator.register_prehook(note)
         self._accumulators.append(accumulator)
-
-
-def _note(
-    used: set[int],
-    bypassed: set[int],
-    index: int,
-    parameter: Tensor,
-    given: Sequence[Tensor | None],
-) -> None:
-    if given[0] is None:
-        bypassed.add(index)
-    elif parameter.requires_grad:
-        used.add(index)

@@ -44,7 +44,7 @@ class _Memory(NamedTuple):
 class ModuleGradient:
     """The gradient of one worker at `parameters` [D], with the float buffers `buffers` [B].
 
-    interfaces.py describes the common attributes. `batches` and `sampler` may be replaced between
+    `Gradient` describes the common attributes. `batches` and `sampler` may be replaced between
     steps. Set `slowdown` to simulate a slow worker: a call at step k then takes slowdown(k) times
     as long.
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -157,8 +156,7 @@ class ModulePass:
                 self._note_reshaped(name, is_assigned=name in assigned)
             elif name in assigned:
                 original.detach().copy_(value)
-                layer, _, attribute = name.rpartition(".")
-                setattr(model.module.get_submodule(layer), attribute, original)
+                setattr(model.layer_of(name), name.rpartition(".")[2], original)
         copy_tensors(self.tensors[first : len(places)], places[first:])
 
     def start_row(
@@ -185,18 +183,17 @@ class ModulePass:
             if differentiates:
                 value = loss[0] if self._counts_targets else loss
                 backward(value if scale is None else value * scale)
-        return partial(self._finish_row, models, values, loss, differentiates)
 
-    def _finish_row(
-        self, models: Tensors, values: Sequence[Tensor], loss: Tensor, differentiates: bool
-    ) -> PassResults:
-        self.store(values)
-        parameters = self.parameters if differentiates else ()
-        buffers = models[len(self.parameters) :]
-        unused = [k for k, parameter in enumerate(parameters) if parameter.grad is None]
-        tensors = loss.detach().unsqueeze(0), *buffers, *map(_gradient, parameters)
-        parts = {name: part.unsqueeze(0) for name, part in self.loss_parts.items()}
-        return PassResults(tensors, unused, parts)
+        def finish() -> PassResults:
+            self.store(values)
+            parameters = self.parameters if differentiates else ()
+            buffers = models[len(self.parameters) :]
+            unused = [k for k, parameter in enumerate(parameters) if parameter.grad is None]
+            tensors = loss.detach().unsqueeze(0), *buffers, *map(_gradient, parameters)
+            parts = {name: part.unsqueeze(0) for name, part in self.loss_parts.items()}
+            return PassResults(tensors, unused, parts)
+
+        return finish
 
     def _note_reshaped(self, name: str, is_assigned: bool) -> None:
         """Mark the buffer `name`, whose shape has changed, as a cache that is no longer tracked.

@@ -12,7 +12,6 @@ from pydantic import Field
 from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
-from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.errors import UserError
 from decentral.training.optim.optimizers import MakeOptimizer
@@ -24,7 +23,7 @@ from decentral.training.optim.own_schedule import (
     without_own_warmup,
 )
 from decentral.training.optim.plateau import PLATEAU, Plateau
-from decentral.utils.numbers import Probability, Share
+from decentral.utils.numbers import Count, Probability, Share
 from decentral.utils.signatures import signature
 
 MAX_CHECKED_STEPS = 100_000  # whenever a config is built; schedule_preview.py checks more
@@ -194,16 +193,10 @@ def timing_of(options: dict[str, Any], steps: int, steps_per_epoch: int | None) 
     return Timing(unit, warmup, total - warmup)
 
 
-def early_end(config: Config) -> int | None:
-    """Return the number of steps that a one-cycle schedule covers, if the run has more."""
-    if (schedule := config.lr_schedule) is None:
-        return None
-    return _early_end(schedule.name, schedule.options, config.steps, config.steps_per_epoch)
-
-
-def _early_end(
+def early_end(
     name: str, options: dict[str, Any], steps: int, steps_per_epoch: int | None
 ) -> int | None:
+    """Return the number of steps that a one-cycle schedule covers, if the run has more."""
     total = options.get("total_steps")
     if name != "one_cycle" or total == AUTO or "stretched_from" in options:
         return None
@@ -283,20 +276,12 @@ def stretch_options(
     return stretched
 
 
-class Stretched:
-    """Plays the first `original` steps of `schedule` in `steps`, with its first and last rate."""
+class _Retimed:
+    """The base class of schedules that count steps, to decide when `schedule` advances."""
 
-    def __init__(self, schedule: lr_scheduler.LRScheduler | OwnSchedule, original: int, steps: int):
+    def __init__(self, schedule: Any):
         self._schedule = schedule
-        self._ratio = (original - 1) / max(1, steps - 1)
-        self._last = original - 1
         self._finished = 0
-
-    def step(self) -> None:
-        """Advance the wrapped schedule to the position of the next step."""
-        self._finished += 1
-        while self._schedule.last_epoch < min(self._last, round(self._finished * self._ratio)):
-            self._schedule.step()
 
     def state_dict(self) -> dict[str, Any]:
         return {"finished": self._finished, "schedule": self._schedule.state_dict()}
@@ -304,6 +289,21 @@ class Stretched:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._finished = state_dict["finished"]
         self._schedule.load_state_dict(state_dict["schedule"])
+
+
+class Stretched(_Retimed):
+    """Plays the first `original` steps of `schedule` in `steps`, with its first and last rate."""
+
+    def __init__(self, schedule: lr_scheduler.LRScheduler | OwnSchedule, original: int, steps: int):
+        super().__init__(schedule)
+        self._ratio = (original - 1) / max(1, steps - 1)
+        self._last = original - 1
+
+    def step(self) -> None:
+        """Advance the wrapped schedule to the position of the next step."""
+        self._finished += 1
+        while self._schedule.last_epoch < min(self._last, round(self._finished * self._ratio)):
+            self._schedule.step()
 
 
 class Extensible:
@@ -327,14 +327,13 @@ class Extensible:
         replay(self.step, state_dict["last_epoch"])
 
 
-class PerEpoch:
+class PerEpoch(_Retimed):
     """Advances `schedule` once in every `unit` steps, up to its epoch `last`."""
 
     def __init__(self, schedule: Scheduler, unit: Fraction, last: int):
-        self._schedule = schedule
+        super().__init__(schedule)
         self._steps, self._epochs = unit.as_integer_ratio()
         self._last = last
-        self._finished = 0
 
     @property
     def _epoch(self) -> int:
@@ -347,15 +346,8 @@ class PerEpoch:
         for _ in range(before, self._epoch):
             self._schedule.step()
 
-    def state_dict(self) -> dict[str, Any]:
-        return {"finished": self._finished, "schedule": self._schedule.state_dict()}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._finished = state_dict["finished"]
-        self._schedule.load_state_dict(state_dict["schedule"])
-
-
-class WarmUp:
+class WarmUp(_Retimed):
     """A linear warm-up, lr (k+1)/steps at steps k = 0 .. steps-1, followed by `schedule`.
 
     lr is the initial learning rate of `schedule`, which starts from its own step 0, so the rate
@@ -369,10 +361,9 @@ class WarmUp:
         optimizer: torch.optim.Optimizer,
         steps: int,
     ):
-        self._schedule = schedule
+        super().__init__(schedule)
         self._optimizer = optimizer
         self._steps = steps
-        self._finished = 0
         self._lrs = [group["lr"] for group in optimizer.param_groups]
         self._set_warmup_lr()
 
@@ -384,13 +375,9 @@ class WarmUp:
         else:
             self._set_warmup_lr()
 
-    def state_dict(self) -> dict[str, Any]:
-        return {"finished": self._finished, "schedule": self._schedule.state_dict()}
-
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state. Call this after loading the optimizer, which restores the rate."""
-        self._finished = state_dict["finished"]
-        self._schedule.load_state_dict(state_dict["schedule"])
+        super().load_state_dict(state_dict)
         if self._finished <= self._steps:
             self._set_warmup_lr()
 
@@ -463,7 +450,7 @@ def lr_schedule(
     if "steps" in signature(kind).parameters:
         bound["steps"] = original or length
     peaks = _peaks(bound["max_lr"], lrs) if name == "one_cycle" and lrs else None
-    if (_early_end(name, options, steps, steps_per_epoch) or 0) >= MAX_CHECKED_STEPS:
+    if (early_end(name, options, steps, steps_per_epoch) or 0) >= MAX_CHECKED_STEPS:
         kind = HeldOneCycle
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
@@ -489,9 +476,7 @@ def lr_schedule(
 
 def innermost(schedule: Any) -> Any:
     """Return torch's or the user's scheduler within a result of `lr_schedule`."""
-    while isinstance(
-        schedule, OwnSchedule | OwnWarmUp | Stretched | Extensible | PerEpoch | WarmUp
-    ):
+    while isinstance(schedule, OwnSchedule | OwnWarmUp | Extensible | _Retimed):
         schedule = schedule._schedule
     return schedule
 
@@ -523,7 +508,7 @@ def _peak(peaks: dict[float, float], lr: float) -> float:
 
 
 def _common_schema(
-    warmup: Annotated[int, Field(ge=0)] = 0,
+    warmup: Count = 0,
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] = 0.0,
     stretched_from: Annotated[int, Field(ge=1, le=10**7)] = 1,
     interval: Literal["step", "epoch"] = "step",

@@ -65,13 +65,9 @@ class Muon(torch.optim.Optimizer):
                 m = self.state[x]["momentum_buffer"]
                 m.lerp_(x.grad, 1 - beta)
                 u = x.grad.lerp(m, beta) if group["nesterov"] else m
-                direction = orthogonalized(_as_matrices(u, group)).reshape(x.shape)
+                matrices = u.unflatten(-1, (-1, rows, columns)) if "shape" in group else u
+                direction = orthogonalized(matrices).reshape(x.shape)
                 x.mul_(1 - lr * group["weight_decay"]).sub_(direction, alpha=lr * scale)
-
-
-def _as_matrices(u: Tensor, group: dict[str, Any]) -> Tensor:
-    """Return a view of `u` as [..., rows, columns]."""
-    return u.unflatten(-1, (-1, *group["shape"])) if "shape" in group else u
 
 
 def orthogonalized(matrices: Tensor) -> Tensor:

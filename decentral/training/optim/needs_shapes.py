@@ -40,7 +40,6 @@ class NeedsShapes:
 
 def obstacle_with_shapes(create: Callable[..., Optimizer], only_matrices: bool) -> str | None:
     """Return why `create(parameters, lr=...)` cannot run in a `ShapedOptimizer`, or None."""
-    obstacle = None
     with _distributed_calls() as calls:
         try:
             obstacle = _try_steps(create, MATRICES if only_matrices else MATRICES + OTHERS)

@@ -81,6 +81,7 @@ def own_factory(
     options = {
         o: tuple(value) if isinstance(value, list) else value for o, value in options.items()
     }
+    hashable = tuple(options.items())  # for the caches of the trials
 
     def make(parameters: list[Any]) -> Optimizer:
         return OwnOptimizer(kind(parameters, **options))
@@ -91,15 +92,15 @@ def own_factory(
             kind([nn.Parameter(torch.zeros(2, 2))], **options)
         except Exception as error:
             raise UserError(f"{kind.__name__} refuses its options: {error}", key) from None
-        if all(_works_flat(kind, tuple(options.items()), rough) for rough in (True, False)):
+        if all(_works_flat(kind, hashable, rough) for rough in (True, False)):
             return make
-        obstacle = _obstacle(kind, tuple(options.items()), key == "optimizer.matrices")
+        obstacle = _obstacle(kind, hashable, key == "optimizer.matrices")
         if obstacle is None:
             return NeedsShapes(make)
-        if all(_works_flat(kind, tuple(options.items()), r, MAX_NOISE) for r in (True, False)):
+        if all(_works_flat(kind, hashable, r, MAX_NOISE) for r in (True, False)):
             return Inexact(make)
         remedy = "Use it in your own training loop, with decentral launch"
-        if key == "optimizer" and _obstacle(kind, tuple(options.items()), True) is None:
+        if key == "optimizer" and _obstacle(kind, hashable, True) is None:
             remedy = "It works for matrices: set it as optimizer.matrices, and add optimizer.others"
     raise UserError(f"{kind.__name__} {obstacle}. {remedy}", f"{key}.name")
 

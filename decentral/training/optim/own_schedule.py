@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decentral.config.user_code import error_with_line, named_object
 from decentral.errors import UserError
-from decentral.training.worker_optimizer import SCHEDULED
+from decentral.training.optim.group_options import scheduled_options, set_options
 from decentral.utils.signatures import signature
 
 KEY = "lr_schedule.name"
@@ -55,13 +55,10 @@ class OwnSchedule:
         last_epoch: The number of steps so far, under the name that torch's schedulers use.
     """
 
-    def __init__(self, create: Callable[[], Any], optimizer: Optimizer, lrs: Sequence[float] = ()):
+    def __init__(self, create: Callable[[], Any], optimizer: Optimizer, lrs: Sequence[float]):
         self._order = group_order(optimizer, lrs)
         self._create, self._optimizer = create, optimizer
-        self._initial = [
-            {key: group[key] for key in SCHEDULED if key in group}
-            for group in optimizer.param_groups
-        ]
+        self._initial = scheduled_options(optimizer)
         self._start()
 
     @contextmanager
@@ -97,8 +94,7 @@ class OwnSchedule:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Repeat the stored steps with a new scheduler. Call this after loading the optimizer."""
-        for group, initial in zip(self._optimizer.param_groups, self._initial, strict=True):
-            group.update(initial)
+        set_options(self._optimizer, self._initial)
         self._start()
         replay(self.step, state_dict["last_epoch"])
 

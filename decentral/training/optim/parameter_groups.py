@@ -72,7 +72,7 @@ def for_model(
 
 
 def _grouping(
-    chosen: OptimizerConfig, model: nn.Module, with_shapes: bool = False
+    chosen: OptimizerConfig, model: nn.Module, with_shapes: bool
 ) -> Callable[[Tensor], Group]:
     """Return a function that assigns each parameter of `model` to its group."""
     parts = list(chosen.each.values())

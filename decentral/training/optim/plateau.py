@@ -4,12 +4,11 @@ loop/plateau_watch.py makes that decision, and each segment passes it to the wor
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Literal
 
 import torch
-from pydantic import Field
 
-from decentral.utils.numbers import Count, NonNegative
+from decentral.utils.numbers import Count, Fraction, NonNegative
 
 PLATEAU = "plateau"
 
@@ -24,7 +23,7 @@ class Plateau:
 
     optimizer: torch.optim.Optimizer | None
     mode: Literal["min", "max"] | None = None
-    factor: Annotated[float, Field(ge=0, lt=1)] = 0.1
+    factor: Fraction = 0.1
     patience: Count = 10
     threshold: NonNegative = 1e-4
     threshold_mode: Literal["rel", "abs"] = "rel"

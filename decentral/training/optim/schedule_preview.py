@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from decentral.config.epochs import schedules_epochs
-from decentral.config.schema import Config
+from decentral.config.schema import Config, ScheduleConfig
 from decentral.errors import UserError
 from decentral.training.optim.lr_schedules import (
     MakeScheduler,
@@ -36,9 +36,11 @@ def preview(
     Raises:
         UserError: If the schedule cannot work as it is written, unless a stored run `resumes`.
     """
-    assert config.lr_schedule is not None
+    schedule = config.lr_schedule
+    assert schedule is not None
     needs_all_steps = not resumes and config.record.early_stopping_patience is None
-    if (end := early_end(config)) is not None:
+    end = early_end(schedule.name, schedule.options, config.steps, config.steps_per_epoch)
+    if end is not None:
         say(  # a callback may stop the run before
             f"lr_schedule ends after step {end:,} of {config.steps:,}; any later steps keep its"
             " last rate"
@@ -51,33 +53,34 @@ def preview(
         check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
         warn(f"the run will fail unless it stops early: {error}")
         return
-    name = config.lr_schedule.name
-    options = without_own_warmup(name, config.lr_schedule.options)
+    options = without_own_warmup(schedule.name, schedule.options)
     timing = timing_of(options, config.steps, config.steps_per_epoch)
+    length = timing.length  # the number of intervals for which the schedule is written
+    if not schedules_epochs(config):
+        length = options.get("stretched_from", length)
     scheduler = innermost(make(make_optimizer([torch.zeros(1)])))
-    mistakes = [*_signs_of_epochs(config, scheduler, rates, timing)]
+    mistakes = [*_signs_of_epochs(config, scheduler, rates, length)]
     if not resumes:
-        _check_new_run(config, make, make_optimizer, rates, timing)
+        _check_new_run(schedule, make, make_optimizer, rates, timing)
         _check_unit(config, scheduler, mistakes)
     say(_description(config, rates, timing.warmup_steps))
-    if ":" in name:
+    if ":" in schedule.name:
         _describe_groups(make_optimizer([torch.zeros(1)]), config.optimizer.lrs)
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
-    for mistake in (*_missed_milestones(config, timing), *mistakes):
+    for mistake in (*_missed_milestones(schedule.options, length), *mistakes):
         warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
 
 
 def _check_new_run(
-    config: Config,
+    schedule: ScheduleConfig,
     make: MakeScheduler,
     make_optimizer: MakeOptimizer,
     rates: np.ndarray,
     timing: Timing,
 ) -> None:
     """Raise UserError for a warm-up at rate 0, an unreachable milestone or a bare `linear`."""
-    assert config.lr_schedule is not None
-    arguments = config.lr_schedule.options.keys() & {"start_factor", "end_factor", "total_iters"}
-    if config.lr_schedule.name == "linear" and not arguments:
+    arguments = schedule.options.keys() & {"start_factor", "end_factor", "total_iters"}
+    if schedule.name == "linear" and not arguments:
         raise UserError(
             "linear is torch's LinearLR, which without arguments rises for 5 steps and then stays"
             " constant. For a linear decay, use linear_to_zero; to keep the rise, set"
@@ -92,10 +95,8 @@ def _check_new_run(
                 " it starts at 0; remove warmup or warmup_ratio if the schedule warms up itself",
                 "lr_schedule",
             )
-    milestones = config.lr_schedule.options.get("milestones", ())
-    if config.lr_schedule.name == "step" and any(
-        isinstance(each, float) and each % 1 for each in milestones
-    ):
+    milestones = schedule.options.get("milestones", ())
+    if schedule.name == "step" and any(isinstance(each, float) and each % 1 for each in milestones):
         raise UserError(
             f"must be whole numbers of steps or epochs; got {milestones}. Round them",
             "lr_schedule.milestones",
@@ -154,17 +155,8 @@ def _check_unit(config: Config, scheduler: Any, signs: list[str]) -> None:
         )
 
 
-def _length(config: Config, timing: Timing) -> int:
-    """Return the number of intervals for which the schedule is written, after its warm-up."""
-    assert config.lr_schedule is not None
-    options = {} if schedules_epochs(config) else config.lr_schedule.options
-    return options.get("stretched_from", timing.length)
-
-
-def _missed_milestones(config: Config, timing: Timing) -> Iterator[str]:
-    """Yield a warning if the run does not reach a milestone of its schedule."""
-    assert config.lr_schedule is not None
-    options, length = config.lr_schedule.options, _length(config, timing)
+def _missed_milestones(options: dict[str, Any], length: int) -> Iterator[str]:
+    """Yield a warning if a schedule does not reach a milestone within `length` intervals."""
     milestones = [options["step_size"]] if "step_size" in options else options.get("milestones", ())
     whole = [each for each in milestones if isinstance(each, int | float) and not each % 1]
     if missed := [each for each in milestones if each not in whole or not 0 <= each < length]:
@@ -172,10 +164,10 @@ def _missed_milestones(config: Config, timing: Timing) -> Iterator[str]:
 
 
 def _signs_of_epochs(
-    config: Config, scheduler: Any, rates: np.ndarray, timing: Timing
+    config: Config, scheduler: Any, rates: np.ndarray, length: int
 ) -> Iterator[str]:
     """Yield the signs that torch's or the user's `scheduler` was written for a longer unit."""
-    if (period := vars(scheduler).get("T_max")) and period < _length(config, timing) - 1:
+    if (period := vars(scheduler).get("T_max")) and period < length - 1:
         yield f"the learning rate rises again after T_max={period}"
     for fraction, share in VANISHED:
         tail = int((rates[::-1] >= fraction * rates.max()).argmax())
