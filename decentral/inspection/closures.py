@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.inspection.object_walk import MAX_ITEMS, global_names, names_in
+from decentral.inspection.object_walk import MAX_ITEMS, global_names, names_in, pop_distinct
 from decentral.inspection.snapshot import is_library_class
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
@@ -48,23 +48,19 @@ class Rebinder:
     def rebind_all(self) -> None:
         """Replace the functions in all attributes, dictionaries and lists of the copy."""
         for copied in list(self._copies.values()):
-            if isinstance(copied, list):
-                self._rebind_items(copied, list(enumerate(copied)))
-            elif isinstance(copied, dict):
-                self._rebind_items(copied, list(copied.items()))
+            if isinstance(copied, list | dict):
+                self._rebind_items(copied)
             elif type(copied).__dictoffset__:
-                self._rebind_items(vars(copied), list(vars(copied).items()))
+                self._rebind_items(vars(copied))
             if isinstance(copied, nn.Module) and not is_library_class(type(copied)):
                 self._rebind_methods(copied)
 
     def parts_reached_by(self, function: Any) -> list[Any]:
         """Return the copies of the parts to which a function or a callable object refers."""
         owner = function.__self__ if isinstance(function, MethodType) else function
-        pending, seen, parts = [function, getattr(owner, "__dict__", None)], {}, []
-        while pending:
-            if id(value := pending.pop()) in seen:
-                continue
-            seen[id(value)] = value
+        pending = [function, getattr(owner, "__dict__", None)]
+        parts = []
+        for value in pop_distinct(pending):
             if id(value) in self._memo:
                 parts.append(self._memo[id(value)])
             else:
@@ -85,8 +81,9 @@ class Rebinder:
                 elif name not in ("__repr__", "__str__"):  # Python looks these up in the class
                     _refuse_trained(function, self.parts_reached_by(function))
 
-    def _rebind_items(self, container: Any, items: list[tuple[Any, Any]]) -> None:
-        for key, value in items:
+    def _rebind_items(self, container: Any) -> None:
+        items = enumerate(container) if isinstance(container, list) else container.items()
+        for key, value in list(items):
             if isinstance(value, UNCOPIED) and self._refers_to_original(value, set()):
                 container[key] = self.rebound(value)
 
@@ -306,11 +303,7 @@ def _code_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Iterator[C
     owners = [each.__self__ if isinstance(each, MethodType) else each for each in pending]
     kinds = {base for each in (*owners, *layers) for base in type(each).__mro__}
     scopes = [vars(kind) for kind in filterfalse(is_library_class, kinds)]
-    seen: dict[int, Any] = {}
-    while pending:
-        if id(value := pending.pop()) in seen:
-            continue
-        seen[id(value)] = value
+    for value in pop_distinct(pending):
         if isinstance(value, FunctionType):
             for cell in value.__closure__ or ():
                 with suppress(ValueError):  # the variable has no value yet

@@ -68,6 +68,16 @@ def walk(
             pending += used_by(obj) if used_by else ()
 
 
+def pop_distinct(pending: list[Any]) -> Iterator[Any]:
+    """Pop each object of `pending`, to which the caller may add, and yield it the first time."""
+    seen = {}  # holds the objects, so that their ids are not reused
+    while pending:
+        value = pending.pop()
+        if id(value) not in seen:
+            seen[id(value)] = value
+            yield value
+
+
 def _attribute(obj: Any, name: str) -> Any:
     """Return an attribute of `obj` itself, without calling the user's `__getattr__`."""
     with suppress(AttributeError, ValueError):  # ValueError: a cell without a value

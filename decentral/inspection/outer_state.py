@@ -7,7 +7,7 @@ from numbers import Number
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from decentral.inspection.object_walk import global_names, instructions_of, is_users
+from decentral.inspection.object_walk import global_names, instructions_of, is_users, pop_distinct
 from decentral.inspection.snapshot import Snapshot, is_library_class
 
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
@@ -42,7 +42,6 @@ class OuterState(Snapshot):
 
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`."""
-        self._read()
         super().restore(only)
         exchange(self.places, self.variables)
 
@@ -105,11 +104,8 @@ def assigned_variables(functions: Iterable[Any]) -> set[str]:
 
 def users_functions(functions: Iterable[Any]) -> Iterator[FunctionType]:
     """Yield the user's functions and methods among `functions`, and those that they name."""
-    pending, seen = [*functions], {}
-    while pending:
-        if id(value := pending.pop()) in seen:
-            continue
-        seen[id(value)] = value
+    pending = [*functions]
+    for value in pop_distinct(pending):
         if isinstance(value, MethodType):
             pending += [value.__func__, value.__self__]
         elif isinstance(value, partial):

@@ -102,8 +102,7 @@ class Snapshot:
 
     def changes(self) -> list[str]:
         """Return the names of the values that have changed, such as `model.encoder.calls`."""
-        assigned = [name for name, _, _, _ in self._assigned()]
-        return assigned + [name for name, obj, old in self._contents if _differs(obj, old)]
+        return [change.name for change in self.differences()]
 
     def differences(self) -> list[Change]:
         """Return the `changes` with their values."""
