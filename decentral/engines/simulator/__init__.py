@@ -2,5 +2,5 @@
 
 The workers' models are the rows of one tensor, and stacked_gradient.py computes all their
 gradients: in chunked_passes.py or worker_modules.py, as choice_of_path.py decides.
-fast/ has optimizations, and sites/ has workers that exchange through a bucket.
+fast/ has optimizations.
 """

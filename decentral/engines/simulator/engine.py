@@ -84,7 +84,7 @@ class Simulator(RunEngine):
         self._reader: Reader | None = None
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
-            with self._using_threads(self._step_threads):
+            with using_threads(self._step_threads):
                 experiment.algorithm.compile_codec(self.replica.x.device)
 
     @property
@@ -157,9 +157,6 @@ class Simulator(RunEngine):
             sampler.trains_at = partial(_trains_at, self.experiment, weakref.proxy(sampler))
         loader.reader = self._reader = self.experiment.reader(sampler, self._model.device)
 
-    def _using_threads(self, threads: int | None = None) -> AbstractContextManager[None]:
-        return using_threads(threads or self._threads)
-
     def bytes_sent(self) -> int:
         return self.replica.comm.bytes_sent
 
@@ -169,7 +166,7 @@ class Simulator(RunEngine):
         model = experiment.flat_model(device)
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.data.sampler([0]), **options)
-        with self._using_threads(), trials.isolated(experiment.task):
+        with using_threads(self._threads), trials.isolated(experiment.task):
             return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
     def train(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
@@ -184,7 +181,7 @@ class Simulator(RunEngine):
             is_long = time.monotonic() - began >= STOP_DELAY_S
             return is_long and (self._wants_stop() or self._wants_pause())
 
-        with self._using_threads(self._step_threads), self._gradient.segment():
+        with using_threads(self._step_threads), self._gradient.segment():
             if isinstance(self.replica, SynchronousReplica):
                 report = self.replica.run_steps(segment, stops_before)
             else:
@@ -229,7 +226,7 @@ class Simulator(RunEngine):
         return self._averaged_metrics(self._stop_check(grace_s), ema=True)
 
     def _averaged_metrics(self, check_stop: BeforeBatch, ema: bool = False) -> dict[str, float]:
-        with self._using_threads(), self._holding_mean_teacher():
+        with using_threads(self._threads), self._holding_mean_teacher():
             mean = self._mean(ema)
             return averaged_metrics(self._gradient.model_of(0), self.experiment, *mean, check_stop)
 
@@ -250,7 +247,7 @@ class Simulator(RunEngine):
         n = len(self.members)
         metrics = defaultdict(list)
         chunk = n if self._gradient.is_uniform else 1
-        with self._using_threads():
+        with using_threads(self._threads):
             for row in range(0, n, chunk):
                 model = self._gradient.model_of(row)
                 rows = slice(row, row + chunk)
@@ -262,12 +259,12 @@ class Simulator(RunEngine):
 
     def call_evaluate(self, ema: bool) -> dict[str, float]:
         attributes, state = self.changed_attributes(), self.average_model(ema=ema)
-        with self._using_threads():
+        with using_threads(self._threads):
             return call_evaluate(self.experiment, self._gradient.model_of(0), attributes, state)
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "the config enables diagnostics"
-        with self._using_threads(), self._holding_mean_teacher():
+        with using_threads(self._threads), self._holding_mean_teacher():
             mean = self._mean()
             return self._diagnostics.measure(step, *mean, self.members, self._gradient.model_of(0))
 

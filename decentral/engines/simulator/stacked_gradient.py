@@ -47,7 +47,7 @@ class StackedGradient:
 
     `passes` computes several workers at once on one module. If that does not match plain modules
     (see choice_of_path.py), each worker gets a separate module, and a message gives the reason.
-    interfaces.py describes the other attributes.
+    `Gradient` describes the other attributes.
 
     `accumulate` is the number of micro-batches per step. With `cuda_graph`, all passes of a
     micro-batch are launched as one CUDA graph, if possible. `modules` are the per-worker modules of

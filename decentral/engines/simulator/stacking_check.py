@@ -269,6 +269,12 @@ class _Trial:
     def _draws(self) -> AbstractContextManager[Any]:
         return nullcontext() if self._has_own_draws else _SameDraws()
 
+    def _watched_copy(self) -> tuple[ModulePass, Watch]:
+        """Return a copy of the model for ordinary passes, and a watch of their side effects."""
+        task = self._stacked.task
+        module = ModulePass(self.model.copy(), task, self._stacked.autocast)
+        return module, Watch(module, task, SEED)  # each pass sets this seed too
+
     def plain(self, draws: Callable[[], Any] | None = None) -> tuple[Tensors, Obstacle | None]:
         """Compute reference results with an ordinary forward and backward pass per worker.
 
@@ -278,11 +284,8 @@ class _Trial:
             The tensors of `_flat`, and None. If a pass has a side effect that rules out
             vmap, an empty tuple and a description of the side effect.
         """
-        task = self._stacked.task
-        model = self.model.copy()
         results = []
-        module = ModulePass(model, task, self._stacked.autocast)
-        watch = Watch(module, task, SEED)  # each pass sets this seed too
+        module, watch = self._watched_copy()
         workers = len(self._batch[0])
         # It takes a second pass to rule out a state, and a hook could switch on code that reads it.
         may_keep = workers > 1 and not self.has_hooks
@@ -302,7 +305,7 @@ class _Trial:
             if obstacle := watch.obstacle([n for n in kept if len(kept[n]) == counts.get(n)]):
                 return (), obstacle
             replace_with_nan(kept)
-            after = zip(model.parameters.shapes, self._parameters, models, strict=False)
+            after = zip(self.model.parameters.shapes, self._parameters, models, strict=False)
             if changed := [name for name, old, new in after if not old[worker].equal(new[0])]:
                 return (), Obstacle(f"a pass changes the parameter {changed[0]}")
         watch.snapshot.restore()
@@ -315,8 +318,7 @@ class _Trial:
         def next_numbers() -> list[float]:
             return [torch.rand((), device=each).item() for each in ("cpu", device)]
 
-        module = ModulePass(self.model.copy(), self._stacked.task, self._stacked.autocast)
-        watch = Watch(module, self._stacked.task, SEED)
+        module, watch = self._watched_copy()
         seed_generators(SEED, device)
         without_draws = next_numbers()
         module.start_row(*self._copy_inputs(slice(1)), SEED, True)
@@ -325,8 +327,7 @@ class _Trial:
 
     def gains_from_threads(self) -> bool:
         """Run a forward pass, and return whether a thread should take its backward pass."""
-        module = ModulePass(self.model.copy(), self._stacked.task, self._stacked.autocast)
-        watch = Watch(module, self._stacked.task, SEED)
+        module, watch = self._watched_copy()
         next_hook, losses = RemovableHandle.next_id, []
         module.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)
         gains = gains_from_threads(losses[0], module.parameters, next_hook)

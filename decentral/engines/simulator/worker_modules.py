@@ -55,7 +55,7 @@ class WorkerModules:
         autocast: str | None,
         workers: int,
         has_state: bool,
-        counts_targets: bool = False,
+        counts_targets: bool,
     ):
         self._counts_targets = counts_targets
         self._task, self._autocast = task, autocast

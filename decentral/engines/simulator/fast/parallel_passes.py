@@ -86,12 +86,12 @@ class ParallelPasses:
 
     def __call__(self, passes: Sequence[Pass]) -> list[Tensor]:
         """Run the passes and return their results in order."""
-        run = {None: self._run_first, True: self._run_parallel, False: self._run_sequentially}[
-            self._may_run_parallel
-        ]
+        if self._may_run_parallel is False:
+            with using_threads(self._threads):
+                return self._run_sequentially(passes)
         # Use 1 thread for the first passes too. Set it here, because MKL's setting is global.
-        with using_threads(self._threads if self._may_run_parallel is False else 1):
-            return run(passes)
+        with using_threads(1):
+            return self._run_parallel(passes) if self._may_run_parallel else self._run_first(passes)
 
     def _run_sequentially(self, passes: Sequence[Pass]) -> list[Tensor]:
         return [run_pass(self._model) for run_pass in passes]
