@@ -273,14 +273,14 @@ def execute(
     """
     require_secrets(config)
     lock = nullcontext() if out is None else run_directory.locked(out)
+
+    def start(resumed: Resumed | None) -> Result:
+        effective = config if resumed is None else resumed.config
+        return _execute(effective, out, watcher, callbacks, resumed, auto_resume, warnings)
+
     with sent_to(watcher.say), lock, _hosting_workers(config):
         if out is None or not auto_resume:
-            return _execute(config, out, watcher, callbacks, None, auto_resume, warnings)
-
-        def start(resumed: Resumed | None) -> Result:
-            effective = config if resumed is None else resumed.config
-            return _execute(effective, out, watcher, callbacks, resumed, auto_resume, warnings)
-
+            return start(None)
         try:
             return start(resumed_or_cleared(out, config))
         except NotResumable as error:
@@ -336,7 +336,7 @@ def _execute(
         closing(output),
         quiet_fallbacks(),
         forked_generators(config.sim.device),
-        closing(_start_engine(experiment, watcher, resumes=resumed is not None)) as engine,
+        closing(_start_engine(experiment, watcher)) as engine,
         reusing_freed_memory(engine.replica.x.nbytes)
         if isinstance(engine, Simulator)
         else nullcontext(),
@@ -513,7 +513,7 @@ def simulator_of(experiment: Experiment) -> Simulator:
     return SiteSimulator(experiment)
 
 
-def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> RunEngine:
+def _start_engine(experiment: Experiment, watcher: Watcher) -> RunEngine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
         experiment = with_trial(experiment)
@@ -524,7 +524,9 @@ def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Ru
         with without_garbage_collection():
             from decentral.engines.cluster.engine import RayEngine  # importing ray is slow
 
-        return RayEngine(experiment, max_workers=None if resumes else experiment.initial_workers)
+        return RayEngine(
+            experiment, max_workers=None if experiment.is_resumed else experiment.initial_workers
+        )
 
 
 def _summary(

@@ -158,14 +158,14 @@ class BestModel:
         assert self.info is not None
         assert self._experiment is not None
         states = states_by_file(self._experiment, self.module)
+        attributes = directory / f"{PREFIX}{ATTRIBUTES}"
         if ATTRIBUTES in states:
-            set_other_attributes_aside(directory / f"{PREFIX}{ATTRIBUTES}")
+            set_other_attributes_aside(attributes)
         for name, state in states.items():
             with run_directory.atomic(directory / f".{PREFIX}{name}.{self.info['step']}") as file:
                 torch.save(state, file)
         run_directory.write_atomically(directory / INFO, json.dumps(self.info).encode())
         _rename_committed(directory, self.info["step"])
-        attributes = directory / f"{PREFIX}{ATTRIBUTES}"
         if ATTRIBUTES not in states and holds_attributes(attributes):
             attributes.unlink()  # all attributes have their initial values again
         self.is_saved = True

@@ -37,10 +37,11 @@ POLL_S = 0.005
 
 
 class _Upload(NamedTuple):
-    """A checkpoint that has begun. `commit` ends when it is complete, or has failed."""
+    """A checkpoint that `engine` has begun. `commit` ends when it is complete, or has failed."""
 
     contents: Contents
     commit: Future[None]
+    engine: RunEngine
 
 
 class CheckpointWriter:
@@ -51,6 +52,7 @@ class CheckpointWriter:
     Checkpoints then include its records, and require a `Lease`.
 
     Attributes:
+        storage: The location of the checkpoints.
         failure: The reason for the last failure, until a later checkpoint succeeds.
         consecutive_failures: The number of failed uploads since the last complete checkpoint.
         is_postponed: Whether a checkpoint was postponed, and none has begun since.
@@ -60,13 +62,13 @@ class CheckpointWriter:
     """
 
     def __init__(self, checkpoints: Checkpoints, keep: int, directory: Path | None = None):
+        self.storage = checkpoints.storage
         self.failure: str | None = None
         self.consecutive_failures = 0
         self.is_postponed = False
         self.has_automatic = False
         self.skipped_steps: set[int] = set()
         self._checkpoints = checkpoints
-        self._storage = checkpoints.storage
         self._folders = CheckpointFolders(checkpoints, keep, directory)
         self._directory = directory
         self._complete_step: int | None = None  # of the last checkpoint completed or loaded
@@ -84,10 +86,6 @@ class CheckpointWriter:
     def open(self, resumes: bool, auto_resume: bool, is_needed: bool = True) -> None:
         """Claim the storage. See `CheckpointFolders.open`."""
         self._folders.open(resumes, auto_resume, is_needed)
-
-    def check_storage(self, engine: RunEngine) -> None:
-        """Find out which workers see the storage. See `Engine.check_storage`."""
-        engine.check_storage(self._storage)
 
     def resume(self, coordinator: RunCoordinator, engine: RunEngine, step: int) -> None:
         """Continue from the newest intact checkpoint up to `step`. See `Checkpoints.restore`."""
@@ -124,22 +122,20 @@ class CheckpointWriter:
             return self.failure
         if self._complete_step is None:
             return "no checkpoint"
-        return f"checkpoint in {self._storage.at(folder_of(self._complete_step))}"
+        return f"checkpoint in {self.storage.at(folder_of(self._complete_step))}"
 
     # Before a checkpoint. Each wait ends early if `wants_stop` returns True.
 
-    def wait_for_upload(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> None:
+    def wait_for_upload(self, wants_stop: Callable[[], bool]) -> None:
         """Wait for the previous checkpoint, even during an outage."""
-        self.poll(engine)
+        self.poll()
         if self.is_writing and not wants_stop():
             _announce_wait()
-            self._poll_until(engine, lambda: not self.is_writing or wants_stop(), MAX_WAIT_S)
+            self._poll_until(lambda: not self.is_writing or wants_stop(), MAX_WAIT_S)
         if not wants_stop():
-            self.finish(engine)
+            self.finish()
 
-    def prepare(
-        self, engine: RunEngine, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool
-    ) -> str | None:
+    def prepare(self, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool) -> str | None:
         """Finish the previous upload and check the storage, without waiting for an outage to end.
 
         If `wait` is false, the check continues in the background, and a later call has its result.
@@ -147,23 +143,23 @@ class CheckpointWriter:
         Returns:
             None if the next checkpoint can begin now, and otherwise the obstacle.
         """
-        self.poll(engine)
+        self.poll()
         if wait:
-            self._wait_while_healthy(engine, wants_stop)
+            self._wait_while_healthy(wants_stop)
         if self.is_writing:
-            return f"the previous upload to {self._storage.url} has stalled"
+            return f"the previous upload to {self.storage.url} has stalled"
         if self._access is None:
             self._access = background(partial(self._check_access, is_automatic))
         access = self._access
         if wait:
-            self._poll_until(engine, lambda: access.done() or wants_stop(), OUTAGE_S)
+            self._poll_until(lambda: access.done() or wants_stop(), OUTAGE_S)
         if not access.done():
-            return f"{self._storage.url} has not answered"
+            return f"{self.storage.url} has not answered"
         self._access = None
         try:
             access.result()
         except StorageError as error:
-            self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+            self.storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
             return str(error)
         return None
 
@@ -178,20 +174,20 @@ class CheckpointWriter:
             self.skipped_steps.add(step)
             warn(f"postponing the checkpoint of step {step}: {obstacle}")
 
-    def _wait_while_healthy(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> None:
+    def _wait_while_healthy(self, wants_stop: Callable[[], bool]) -> None:
         """Wait for the previous checkpoint as long as the storage accepts small test files."""
         deadline = time.monotonic() + MAX_WAIT_S
-        self.finish_soon(engine)
+        self.finish_soon()
         while self.is_writing and not wants_stop() and time.monotonic() < deadline:
-            if not self._passes_probe(engine, wants_stop):
+            if not self._passes_probe(wants_stop):
                 return
             _announce_wait()
-            self.finish_soon(engine)
+            self.finish_soon()
 
-    def _passes_probe(self, engine: RunEngine, wants_stop: Callable[[], bool]) -> bool:
+    def _passes_probe(self, wants_stop: Callable[[], bool]) -> bool:
         """Write a test file, and return whether that has succeeded within OUTAGE_S."""
         probe = background(self._probe)
-        self._poll_until(engine, lambda: probe.done() or wants_stop(), OUTAGE_S)
+        self._poll_until(lambda: probe.done() or wants_stop(), OUTAGE_S)
         return probe.done() and probe.exception() is None
 
     def _check_access(self, is_automatic: bool) -> None:
@@ -203,13 +199,13 @@ class CheckpointWriter:
 
     def _probe(self) -> None:
         try:
-            with self._storage.probe():
+            with self.storage.probe():
                 pass
         except UserError as error:
             raise StorageError(error.message) from None
 
     def _check_room(self, engine: RunEngine) -> None:
-        if self._storage.free_bytes() is None:
+        if self.storage.free_bytes() is None:
             return
         experiment = engine.experiment
         model = experiment.task.model
@@ -217,7 +213,7 @@ class CheckpointWriter:
         extras = experiment.config.record.metric_for_best_model, experiment.config.ema
         models = 1 + sum(each is not None for each in extras)
         size = engine.checkpoint_bytes()
-        check_room(self._storage, size, models * model_bytes, self.has_automatic)
+        check_room(self.storage, size, models * model_bytes, self.has_automatic)
 
     # The upload.
 
@@ -239,7 +235,7 @@ class CheckpointWriter:
         self.is_postponed = False
         self._access = None
         if folder in self._folders.found:  # an older upload may be removing this damaged checkpoint
-            self.finish(engine)
+            self.finish()
         try:
             if not is_prepared:
                 self._wait_for_cleanup()
@@ -248,7 +244,7 @@ class CheckpointWriter:
                 self._check_room(engine)
             save_task()
             self._folders.begun[folder] = is_automatic
-            files = engine.save(self._storage, folder)  # first: it may find a failed worker
+            files = engine.save(self.storage, folder)  # first: it may find a failed worker
         except Exception as error:
             if not _fails_only_the_checkpoint(error):
                 raise
@@ -261,7 +257,7 @@ class CheckpointWriter:
             commit = background(partial(_fail_after, files, error))
         else:
             commit = background(lambda: self._folders.commit(contents, files.result()))
-        self._uploads.append(_Upload(contents, commit))
+        self._uploads.append(_Upload(contents, commit, engine))
 
     def _contents(self, coordinator: RunCoordinator, is_automatic: bool) -> Contents:
         """Copy the driver's part of the checkpoint of the current step."""
@@ -274,11 +270,11 @@ class CheckpointWriter:
         run_files = self._directory and run_archive.RunFiles(self._directory)
         return Contents(coordinator.step, state, run_files, is_automatic)
 
-    def poll(self, engine: RunEngine) -> None:
+    def poll(self) -> None:
         """Note the results of the uploads that have ended, without waiting."""
         if not self._uploads:
             return
-        engine.watch_saves()
+        self._uploads[0].engine.watch_saves()
         for upload in self._uploads[:]:
             is_overtaken = upload.contents.step < self._folders.committed_step
             if upload.commit.done() and upload.commit.exception() is None:
@@ -295,21 +291,21 @@ class CheckpointWriter:
                         raise
                     self._note_failure(upload, error)
 
-    def finish_soon(self, engine: RunEngine) -> None:
+    def finish_soon(self) -> None:
         """Complete the uploads if that takes at most BRIEF_WAIT_S."""
-        self._poll_until(engine, lambda: not self.is_writing, BRIEF_WAIT_S)
+        self._poll_until(lambda: not self.is_writing, BRIEF_WAIT_S)
 
-    def finish(self, engine: RunEngine) -> None:
+    def finish(self) -> None:
         """Wait until all uploads have ended."""
         if self.is_writing:
-            self._poll_until(engine, lambda: not self.is_writing, math.inf)
+            self._poll_until(lambda: not self.is_writing, math.inf)
             self._wait_for_cleanup()
 
-    def _poll_until(self, engine: RunEngine, is_done: Callable[[], bool], timeout_s: float) -> None:
+    def _poll_until(self, is_done: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         while not is_done() and time.monotonic() < deadline:
             time.sleep(POLL_S)
-            self.poll(engine)
+            self.poll()
 
     def _note_success(self, upload: _Upload) -> None:
         step = upload.contents.step
@@ -321,7 +317,7 @@ class CheckpointWriter:
         if step >= self._failed_step:
             self.failure = None
             self.consecutive_failures = 0
-            self._storage.pauses_s = LONG_PAUSES_S
+            self.storage.pauses_s = LONG_PAUSES_S
 
     def _note_failure(self, upload: _Upload, error: Exception) -> None:
         contents = upload.contents
@@ -332,7 +328,7 @@ class CheckpointWriter:
             self._wait_for_cleanup()
 
     def _report_failure(self, step: int, error: Exception, is_automatic: bool) -> None:
-        self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+        self.storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
         if not isinstance(error, StorageError):
             error = StorageError(f"{type(error).__name__}: {first_line(error)}")
         if is_automatic:

@@ -370,8 +370,8 @@ def _same_structure(state: Any, template: Any) -> bool:
             and all(_same_structure(state[key], value) for key, value in template.items())
         )
     if isinstance(template, list):
-        grown = not template or (isinstance(state, list) and len(state) == len(template))
-        return isinstance(state, list) and grown and all(map(_same_structure, state, template))
+        has_length = isinstance(state, list) and (not template or len(state) == len(template))
+        return has_length and all(map(_same_structure, state, template))
     if isinstance(template, float):
         return isinstance(state, int | float)
     return isinstance(state, type(template))

@@ -452,6 +452,7 @@ def _with_stored_optimizer(
     The optimizer's state has the options of `before`. They suit the batch in `scale`, or else that
     of the `initial_workers`.
     """
+    unscaled = config.model_copy(update={"scale_lr": None})
     if scale is None:
         is_rescaled = _is_rescaled(before, config, initial_workers)
         if is_rescaled or config.scale_lr is not None:
@@ -459,18 +460,16 @@ def _with_stored_optimizer(
                 "this run keeps the learning rate with which it began, so scale_lr does not follow"
                 " the number of present workers"
             )
-        config = config.model_copy(update={"scale_lr": None})
-        return _with_optimizer_of(before, config) if is_rescaled else config
-    config = config.model_copy(update={"scale_lr": None})
-    differences = _differences_after_scaling(before, config, scale)
-    if not differences.keys() <= adjustable_values(config).keys():
-        return config
+        return _with_optimizer_of(before, unscaled) if is_rescaled else unscaled
+    differences = _differences_after_scaling(before, unscaled, scale)
+    if not differences.keys() <= adjustable_values(unscaled).keys():
+        return unscaled
     batch = config.workers * before.task.batch_size * before.gradient.accumulate
     factor = lr_factor(scale.rule, batch / scale.reference_batch)
     if not all(isinstance(rate, int | float) for rate in differences.values()):
-        return config
+        return unscaled
     rates = {key: rate / factor for key, rate in differences.items()}
-    return load(_with_optimizer_of(before, config), rates)
+    return load(_with_optimizer_of(before, unscaled), rates)
 
 
 def _is_rescaled(before: Config, config: Config, workers: int) -> bool:

@@ -28,7 +28,7 @@ from decentral.utils.messages import warn_once
 
 
 def clock_options(
-    config: Config, topology: Topology | None, algorithm: Algorithm, resumes: bool = False
+    config: Config, topology: Topology | None, algorithm: Algorithm, resumes: bool
 ) -> dict[str, Any]:
     """Return the keyword arguments of `Clock` for `config`.
 

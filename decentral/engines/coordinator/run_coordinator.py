@@ -151,11 +151,6 @@ class RunCoordinator(Coordinator):
         self.unwritten = None
         self.evaluator.worker_metrics = None
 
-    @property
-    def is_checkpoint_due(self) -> bool:
-        """Whether `checkpoint.every` asks for a checkpoint at the current step."""
-        return self.progress.has_periodic_checkpoint(self.step)
-
     def average_model(self, ema: bool = False) -> nn.Module:
         """Return a new module that holds the mean of the workers' models, or of their `ema`."""
         module = self._experiment.module_for_user(self._engine.changed_attributes())

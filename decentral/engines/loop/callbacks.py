@@ -77,22 +77,15 @@ class Callbacks:
         self._users: set[str] = set()  # the columns that callbacks have returned so far
         self._recorded: set[str] = set()  # all columns so far
 
-    def call(
-        self,
-        record: Record,
-        average_model: Callable[[], nn.Module],
-        ema_model: Callable[[], nn.Module | None] = lambda: None,
-    ) -> bool:
-        """Call each function with a `Progress`, and add the metrics that it returns to `record`.
+    def call(self, record: Record, progress: Progress) -> bool:
+        """Call each function with `progress`, and add the metrics that it returns to `record`.
 
-        Return whether a callback has asked to stop the run. `average_model` and `ema_model` are
-        only called if a callback reads that model.
+        Return whether a callback has asked to stop the run.
 
         Raises:
             TypeError: If a callback returns anything but None or a mapping of names to numbers.
             ValueError: If the name of a metric is reserved, or another callback has returned it.
         """
-        progress = Progress(record, average_model, ema_model)
         self.returned = {}
         for callback in self.functions:
             name = getattr(callback, "__name__", type(callback).__name__)

@@ -80,7 +80,7 @@ class Output:
     def load_checkpoint(self, coordinator: RunCoordinator, engine: RunEngine) -> None:
         """Find out which workers see the checkpoints, and load one if the run is resumed."""
         if self.checkpoints is not None:
-            self.checkpoints.check_storage(engine)
+            engine.check_storage(self.checkpoints.storage)
             if self._resumes_at is not None:
                 self.checkpoints.resume(coordinator, engine, self._resumes_at)
 

@@ -71,7 +71,7 @@ class SavePolicy:
             return Reason.FINISH if self._needs_last_checkpoint or self._was_due else None
         if coordinator.step == self._risk_step:
             return Reason.RISK
-        if coordinator.is_checkpoint_due:
+        if coordinator.progress.has_periodic_checkpoint(coordinator.step):
             return Reason.PERIOD
         if self._has_new_drain:
             return Reason.DRAIN

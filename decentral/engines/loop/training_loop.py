@@ -15,7 +15,7 @@ from decentral.core.coordinator.time_split import UploadDelay
 from decentral.engines.checkpoints.lease import TakenOver
 from decentral.engines.coordinator.run_coordinator import RunCoordinator
 from decentral.engines.engine import RunEngine
-from decentral.engines.loop.callbacks import Callback, Callbacks
+from decentral.engines.loop.callbacks import Callback, Callbacks, Progress
 from decentral.engines.loop.change_checks import ChangeChecks
 from decentral.engines.loop.lifecycle import Lifecycle, State
 from decentral.engines.loop.output import Output
@@ -75,11 +75,12 @@ class TrainingLoop:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
         if self._callbacks.functions:
             self._coordinator.pause_at_records()
-        if self._saver is not None and self._config.saves_after_worker_failure:
-            self._coordinator.defer_stops()
-        if self._saver is not None:  # otherwise, no resume could repeat the evaluation
+        if self._saver is not None:
+            if self._config.saves_after_worker_failure:
+                self._coordinator.defer_stops()
+            # Without a checkpoint, no resume could repeat an interrupted evaluation.
             self._coordinator.evaluation_grace_s = EVALUATION_GRACE_S
-            self._engine.pause_when(self._saver.wants_pause)
+            self._engine.pause_when(self._saver.policy.wants_pause)
         self._engine.stop_when(self._wants_stop)
         try:
             self._train()
@@ -174,7 +175,7 @@ class TrainingLoop:
 
     def _check_divergence(self) -> None:
         coordinator = self._coordinator
-        if self._has_diverged:
+        if coordinator.has_diverged:
             message = f"{coordinator.not_finite}; stopped after {coordinator.step} steps"
             if self._checkpoints is None:
                 message += ". This error has the results so far, as `metrics` and `best_model`"
@@ -257,7 +258,7 @@ class TrainingLoop:
                 self._change_checks.before_callbacks()
                 try:
                     with self._change_checks.in_callbacks():
-                        stops = self._callbacks.call(record, model, ema_model)
+                        stops = self._callbacks.call(record, Progress(record, model, ema_model))
                 finally:  # a callback may stop the run with `sys.exit`
                     self._coordinator.values |= self._callbacks.returned
                 self._change_checks.after_callbacks(stops)
@@ -267,7 +268,7 @@ class TrainingLoop:
             if isinstance(error, SystemExit) and error.code in (0, None):
                 self.exit = error
                 self._lifecycle.end(State.STOPPED)
-            elif isinstance(error, WorkerError) or self._has_diverged:
+            elif isinstance(error, WorkerError) or self._coordinator.has_diverged:
                 raise
             else:
                 self._lifecycle.fail(lambda error=error: error)
@@ -295,7 +296,7 @@ class TrainingLoop:
 
     def _before_evaluation(self) -> None:
         """Save the checkpoint and the final model, if they are due at this step."""
-        if self._has_diverged:
+        if self._coordinator.has_diverged:
             return
         if self._saver is not None:
             self._saver.before_evaluation()
@@ -347,7 +348,3 @@ class TrainingLoop:
         if self._checkpoints is None:
             return False
         return self._checkpoints.has_checkpoint(self._coordinator.step)
-
-    @property
-    def _has_diverged(self) -> bool:
-        return self._coordinator.has_diverged

@@ -32,6 +32,8 @@ MIN_SLOWDOWN = 1.25
 MORE_BATCHES = 4  # the sum of four independent batches varies half as much, relative to its mean
 BITS, FEWER_BITS = 4, 2
 
+Remedies = dict[str, dict[str, Any]]  # the config keys to set, by their purpose
+
 
 def advisers(engine: RunEngine) -> list[Callable[[int, Report], None]]:
     """Return the observers for the `Coordinator` of `engine` that give the advice."""
@@ -138,10 +140,10 @@ class LoadingAdvice:
         say(message)
 
 
-def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, dict[str, Any]]:
+def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> Remedies:
     """Return the keys that shorten waits and that the run lacks, by purpose, best first."""
     config, algorithm, ray = experiment.config, experiment.algorithm, experiment.config.ray
-    remedies: dict[str, dict[str, Any]] = {}
+    remedies: Remedies = {}
     is_large = experiment.message_size >= MIN_QUANTIZED_BYTES
     if is_large and recipe_sends_early(config, algorithm):
         purpose = (
@@ -183,7 +185,7 @@ def _for_varying_steps(experiment: Experiment) -> list[str]:
     """Return the sentences that say how to wait less for steps whose duration varies."""
     accumulate = MORE_BATCHES * experiment.config.gradient.accumulate
     purpose = f"To even out the steps, with {MORE_BATCHES} times the batch in each step"
-    remedies: dict[str, dict[str, Any]] = {purpose: {"gradient.accumulate": accumulate}}
+    remedies: Remedies = {purpose: {"gradient.accumulate": accumulate}}
     if not experiment.algorithm.overlap:
         purpose = (
             "To let workers run ahead, at the cost of more steps for the same loss and of memory"
@@ -194,8 +196,8 @@ def _for_varying_steps(experiment: Experiment) -> list[str]:
     return [equal_cost, *_sentences(experiment, remedies)]
 
 
-def _sentences(experiment: Experiment, remedies: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return a sentence for each of the `remedies`, by purpose, whose keys the run would accept."""
+def _sentences(experiment: Experiment, remedies: Remedies) -> list[str]:
+    """Return a sentence for each of the `remedies` whose keys the run would accept."""
     return [
         f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
         for purpose, keys in remedies.items()

@@ -242,7 +242,7 @@ def long_steps(monkeypatch):
 
     def whole(writer, coordinator, engine, *kinds):  # so that the order of operations is fixed
         begin(writer, coordinator, engine, *kinds)
-        writer.finish(engine)
+        writer.finish()
 
     monkeypatch.setattr(SynchronousReplica, "run_step", slow)
     monkeypatch.setattr(CheckpointWriter, "begin", whole)

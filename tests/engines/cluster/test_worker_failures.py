@@ -161,12 +161,12 @@ def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
         run.until(6)
         before(run.engine, "save", lambda: run.kill(1), monkeypatch)
         writer.begin(run.coordinator, run.engine)
-        writer.finish(run.engine)
+        writer.finish()
         assert writer.failure is None
         assert checkpoints.newest().step == 6
         run.until(12)
         writer.begin(run.coordinator, run.engine)
-        writer.finish(run.engine)
+        writer.finish()
         assert checkpoints.newest().step == 12
         run.end()
     assert run.records[-1]["workers"] == 2
