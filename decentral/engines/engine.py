@@ -16,6 +16,9 @@ from decentral.topology.timing.clock import Clock
 
 STOP_DELAY_S = 1.0  # a call of at most this duration finishes despite a request to stop
 
+# The averaged model's metrics, and per-worker lists of local model metrics.
+EvaluationResult = tuple[dict[str, float], dict[str, list[float]]]
+
 
 class RunEngine(Engine, Protocol):
     """An `Engine` that also evaluates, saves and stops its workers, and owns them until `close`."""
@@ -62,9 +65,7 @@ class RunEngine(Engine, Protocol):
         """Measure each worker's seconds per local step, shape [n], without changing any state."""
         ...
 
-    def evaluate(
-        self, grace_s: float = math.inf
-    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(self, grace_s: float = math.inf) -> EvaluationResult:
         """Return the averaged model's metrics, and per-worker lists of local model metrics.
 
         Raises:
@@ -73,11 +74,11 @@ class RunEngine(Engine, Protocol):
         """
         ...
 
-    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+    def evaluate_workers(self, grace_s: float) -> dict[str, list[float]]:
         """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
         ...
 
-    def evaluate_ema(self, grace_s: float = math.inf) -> dict[str, float]:
+    def evaluate_ema(self, grace_s: float) -> dict[str, float]:
         """Return the metrics of the moving average, named as in `evaluate`."""
         ...
 

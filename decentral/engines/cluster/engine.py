@@ -52,7 +52,7 @@ from decentral.engines.cluster.worker_start import (
     join_rendezvous,
     on_worker,
 )
-from decentral.engines.engine import STOP_DELAY_S, RunEngine
+from decentral.engines.engine import STOP_DELAY_S, EvaluationResult, RunEngine
 from decentral.engines.experiment import Experiment
 from decentral.errors import StepError, WorkerError
 from decentral.records.storage import Storage, Written
@@ -104,7 +104,7 @@ class RayEngine(RunEngine):
                 _needs_of(experiment),
                 workers,
                 self._begin,
-                self._stop_message,
+                lambda: f"stopped after {self._step} steps",
                 stays_connected,
                 clock,
             )
@@ -123,7 +123,7 @@ class RayEngine(RunEngine):
             call,
             lambda: self.machines,
             self._last_positions,
-            self._is_stopping,
+            lambda: group.stops.is_stopping,
         )
 
     @property
@@ -354,15 +354,13 @@ class RayEngine(RunEngine):
                 self._worker_group.start(worker)
         return [worker for worker in absent if worker in workers and workers[worker].is_idle]
 
-    def evaluate(
-        self, grace_s: float = math.inf
-    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(self, grace_s: float = math.inf) -> EvaluationResult:
         return self._evaluation.evaluate(grace_s)
 
-    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+    def evaluate_workers(self, grace_s: float) -> dict[str, list[float]]:
         return self._evaluation.evaluate_workers(grace_s)
 
-    def evaluate_ema(self, grace_s: float = math.inf) -> dict[str, float]:
+    def evaluate_ema(self, grace_s: float) -> dict[str, float]:
         return self._evaluation.evaluate(grace_s, ema=True)[0]
 
     def _last_positions(self, worker: int, machine: str) -> list[Position]:
@@ -478,9 +476,6 @@ class RayEngine(RunEngine):
             keeps_state=earliest_stop is None,
         )
 
-    def _is_stopping(self) -> bool:
-        return self._worker_group.stops.is_stopping
-
     def _while_waiting(self, waited_s: float) -> None:
         """Look for draining nodes, and forward a stop to the workers if their call is long."""
         group = self._worker_group
@@ -496,10 +491,6 @@ class RayEngine(RunEngine):
         if self._is_call_long and (group.stop_reason is not None or self._wants_pause()):
             group.stops.pause()
         group.decide_stop(earliest)
-
-    def _stop_message(self) -> str:
-        """Return the end of the error message for a worker failure that stops the run."""
-        return f"stopped after {self._step} steps"
 
     def _merge_reports(self, answers: Answers, number: int, began: float) -> Report:
         """Merge all reports on the segment with index `number` into one, ordered by worker.

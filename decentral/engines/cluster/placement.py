@@ -83,7 +83,7 @@ def place[Node: Hashable](traffic: csr_array, slots: Mapping[Node, int]) -> list
     `traffic` has shape [n, n], and `slots` is the number of workers that fit on each node.
     """
     nodes = list(slots)
-    in_order = [node for node in nodes for _ in range(slots[node])]
+    in_order = [*Counter(slots).elements()]
     n = len(traffic.indptr) - 1
     assert n <= len(in_order), "a slot for every worker"
     if len(nodes) == 1 or max(slots.values()) == 1:
@@ -99,8 +99,7 @@ def place[Node: Hashable](traffic: csr_array, slots: Mapping[Node, int]) -> list
     count = min(4, SHUFFLE_BUDGET // n)
     starts = [list(range(n)), nearby, *(shuffles.permutation(n).tolist() for _ in range(count))]
     for start in starts:
-        node_of: dict[int, Node] = {}
-        _bisect(graph, [*start, *range(n, len(in_order))], nodes, slots, node_of)
+        node_of = _bisect(graph, [*start, *range(n, len(in_order))], nodes, slots)
         candidates.append([node_of[worker] for worker in range(n)])
     cuts = [between(traffic, chosen) for chosen in candidates]
     return next(f for f, cut in zip(candidates, cuts, strict=True) if cut <= min(cuts) + ROUND_OFF)
@@ -111,23 +110,21 @@ def _bisect[Node: Hashable](
     workers: list[int],
     nodes: Sequence[Node],
     slots: Mapping[Node, int],
-    node_of: dict[int, Node],
-) -> None:
+) -> dict[int, Node]:
     """Distribute `workers` over `nodes` by recursive bisection of the traffic `graph`.
 
-    `slots` is the number of workers that fit on each node. The result is written into `node_of`.
+    `slots` is the number of workers that fit on each node. The result is each worker's node.
     """
     if len(nodes) == 1:
-        node_of.update(dict.fromkeys(workers, nodes[0]))
-        return
+        return dict.fromkeys(workers, nodes[0])
     middle = len(nodes) // 2
     size = sum(slots[node] for node in nodes[:middle])
     start = set(workers[:size]), set(workers[size:])
     parts = kernighan_lin_bisection(graph.subgraph(workers), start)
     left = next(part for part in parts if len(part) == size)
-    halves = [w for w in workers if w in left], [w for w in workers if w not in left]
-    for half, part in zip(halves, (nodes[:middle], nodes[middle:]), strict=True):
-        _bisect(graph, half, part, slots, node_of)
+    first = _bisect(graph, [w for w in workers if w in left], nodes[:middle], slots)
+    second = _bisect(graph, [w for w in workers if w not in left], nodes[middle:], slots)
+    return first | second
 
 
 def between(traffic: csr_array, nodes: Sequence[Hashable]) -> float:

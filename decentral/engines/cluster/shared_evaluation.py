@@ -21,6 +21,7 @@ from decentral.engines.cluster.evaluation_suspects import TEST, TRAIN, Evaluatio
 from decentral.engines.cluster.model_pieces import ReceivedModel
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_evaluation import Request
+from decentral.engines.engine import EvaluationResult
 from decentral.engines.evaluation.averaged_model import columns_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationError, EvaluationInterrupted, WorkerError
@@ -89,9 +90,7 @@ class SharedEvaluation:
             self._is_ema = ema
             self.forget_mean()
 
-    def evaluate(
-        self, grace_s: float = math.inf, ema: bool = False
-    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(self, grace_s: float = math.inf, ema: bool = False) -> EvaluationResult:
         """Return the averaged model's metrics, and per-worker lists of local model metrics.
 
         With `ema`, only the moving average is evaluated. If a worker fails, the remaining workers
@@ -128,7 +127,7 @@ class SharedEvaluation:
             answers = self._evaluate([*self._members()], [], grace_s)
         return columns_of(self._experiment.task, scores), _own_metrics(answers)
 
-    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+    def evaluate_workers(self, grace_s: float) -> dict[str, list[float]]:
         """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
         if not self._is_test_set_risky:
             return _own_metrics(self._evaluate([*self._members()], [], grace_s))

@@ -74,8 +74,9 @@ class ClusterWorker:
         self.local_rank, self.processes = local_rank
         # The driver reads the results of the first process. Under FSDP, all must compute them.
         self.computes_results = self.local_rank == 0 or config.uses_fsdp
+        self._has_stream = isinstance(experiment.task.train, Stream)
         self.stream_changes = None
-        if isinstance(experiment.task.train, Stream) and experiment.config.task.is_own:
+        if self._has_stream and experiment.config.task.is_own:
             given = experiment.given.model  # it shares this worker's tensors
             self.stream_changes = LostChanges(experiment, lambda: given, self.changed_paths)
         self.untrained = experiment  # `call_evaluate` copies its model, which must have no hooks
@@ -105,7 +106,6 @@ class ClusterWorker:
         self.began = 0.0  # the `perf_counter` time of the driver's last request for steps
         self.has_begun = False
         self._has_rewound = False
-        self._has_stream = isinstance(experiment.task.train, Stream)
         self.segments: Sequence[Segment] = ()  # the segments that the driver requested last
         self.reports: list[Report] = []  # of the finished ones among them
         self.members: Sequence[int] = ()  # of the last rendezvous
@@ -329,11 +329,12 @@ class ClusterWorker:
             Segment(self.steps, self.steps, between, is_owed, records)
         )
         if ended is not None and records:
-            changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {
-                "deviation": report.deviation,
-                "sketch": report.sketch,
-            }
-            self.reports[ended] = replace(self.reports[ended], **changed)
+            self.reports[ended] = replace(
+                self.reports[ended],
+                deviation=report.deviation,
+                sketch=report.sketch,
+                **dict.fromkeys(UNREPEATABLE_FIELDS),
+            )
 
     def _set_weights(self, members: Sequence[int]) -> None:
         """Set this worker's averaging weight and loss scale for the given `members`."""

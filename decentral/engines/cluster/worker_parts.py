@@ -86,7 +86,7 @@ class WorkerParts:
     experiment: Experiment
     number: int
     model: FlatModel
-    local_rank: tuple[int, int] = (0, 1)
+    local_rank: tuple[int, int]
 
     def sending_plan(self, gradient: ModuleGradient | None = None) -> SendingPlan:
         """Return the plan for the buckets of `gradient`, or for any number of buckets."""

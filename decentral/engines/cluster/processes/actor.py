@@ -49,11 +49,11 @@ class Place(NamedTuple):
     process: int
     processes: int
     threads: int
-    allows_nccl: bool = True
-    has_nccl_peers: bool = False
-    shares_gpus: bool = True
-    timeout_s: float = START_S
-    workers: int = 1
+    allows_nccl: bool
+    has_nccl_peers: bool
+    shares_gpus: bool
+    timeout_s: float
+    workers: int
 
     @property
     def name(self) -> str:

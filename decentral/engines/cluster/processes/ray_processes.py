@@ -175,59 +175,36 @@ class RayProcesses:
 
         `incarnation` is a unique name that distinguishes the worker from its later replacements.
         """
-        processes = self._needs.processes[worker]
+        needs = self._needs
+        processes = needs.processes[worker]
         resources = self._resources(worker)
         if worker not in self._places or self._state_of(worker) == "REMOVED":
             self._places[worker] = placement_group(self._bundles(worker), strategy="PACK")
-        place = self._places[worker]
-        return [
-            self._actor(
-                worker,
-                incarnation,
-                (process, processes),
-                resources,
-                PlacementGroupSchedulingStrategy(place, process),
+        threads = max(1, int(needs.cpus))
+        # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
+        nccl = needs.allows_nccl, needs.has_nccl_peers, not needs.is_users_loop
+        # The watchdog decides whether a worker hangs, so its processes must not give up earlier.
+        timeout_s = STALL_FACTOR * needs.timeout_s
+        actors = []
+        for process in range(processes):
+            place = Place(incarnation, process, processes, threads, *nccl, timeout_s, needs.workers)
+            actor = ray.remote(ProcessActor).options(  # pyright: ignore
+                num_cpus=resources.get("CPU", 0),
+                num_gpus=resources.get("GPU", 0),
+                resources={name: resources[name] for name in needs.resources if name in resources},
+                max_restarts=0,
+                scheduling_strategy=PlacementGroupSchedulingStrategy(self._places[worker], process),
             )
-            for process in range(processes)
-        ]
+            actors.append(
+                actor.remote(worker, place, self._store_at, self._watcher.port, self._driver)
+            )
+        return actors
 
     def _resources(self, worker: int) -> dict[str, float]:
         needs = self._needs
         gpus = 0 if worker >= needs.workers - needs.cpu_workers else needs.gpus
         each = {"CPU": needs.cpus, "GPU": gpus, **needs.resources}
         return {name: need for name, need in each.items() if need}
-
-    def _actor(
-        self,
-        worker: int,
-        incarnation: str,
-        local_rank: tuple[int, int],
-        resources: dict[str, float],
-        strategy: Any,
-    ) -> Any:
-        """Create the Ray actor for a process of `worker`; `local_rank` is (index, count).
-
-        `incarnation` is the unique name of this start of the worker. `strategy` is the Ray
-        scheduling strategy.
-        """
-        needs = self._needs
-        threads = max(1, int(needs.cpus))
-        # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
-        nccl = needs.allows_nccl, needs.has_nccl_peers, not needs.is_users_loop
-        # The watchdog decides whether a worker hangs, so its processes must not give up earlier.
-        timeout_s = STALL_FACTOR * needs.timeout_s
-        place = Place(incarnation, *local_rank, threads, *nccl, timeout_s, needs.workers)
-        return (
-            ray.remote(ProcessActor)
-            .options(  # pyright: ignore
-                num_cpus=resources.get("CPU", 0),
-                num_gpus=resources.get("GPU", 0),
-                resources={name: resources[name] for name in needs.resources if name in resources},
-                max_restarts=0,
-                scheduling_strategy=strategy,
-            )
-            .remote(worker, place, self._store_at, self._watcher.port, self._driver)
-        )
 
     def rename(self, names: Mapping[int, int]) -> None:
         """Reassign the placement groups; `names` is a permutation of worker numbers."""

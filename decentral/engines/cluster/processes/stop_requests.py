@@ -44,7 +44,7 @@ class StopRequests:
         if not self.is_stopping:
             self._send(self._command._replace(request=self.ended + 1, is_stopping=True))
 
-    def decide(self, processes: Iterable[str], earliest: int = 0) -> None:
+    def decide(self, processes: Iterable[str], earliest: int) -> None:
         """Choose the step of the open request, from `earliest` on.
 
         This does nothing until each of the `processes` has proposed a step, so call it repeatedly.
