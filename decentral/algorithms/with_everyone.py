@@ -148,8 +148,8 @@ def streaming_diloco(
     """DiLoCo that sends one fragment of the model at a time, while training continues.
 
     Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`. A fragment's
-    average is applied `delay` steps after it was sent. The default outer momentum is 0.9, and that
-    of `diloco` with `keep=0`.
+    average is applied `delay` steps after it was sent. The default outer momentum is 0.9. With
+    `keep=0`, it is the default of `diloco`.
     """
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")

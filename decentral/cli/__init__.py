@@ -34,13 +34,26 @@ app = typer.Typer(
     help="Decentralised and local SGD on PyTorch and Ray: simulate, run, compare.",
     epilog="Example: decentral run quickstart engine=sim",
 )
-for part in running, sweeps, results, buckets, advice:  # the order in --help
-    for command in part.app.registered_commands:
+PANELS = {  # the groups of commands in --help, in order
+    "Run and compare": ["run", "compare", "watch", "report", "figure", "methods", "topology"],
+    "Clusters": ["launch", "doctor", "measure", "plan", "profile"],
+    "Sites and further tools": ["export", "rollback", "connectivity"],
+}
+_COMMANDS = {
+    command.callback.__name__: command
+    for part in (running, sweeps, results, buckets, advice)
+    for command in part.app.registered_commands
+    if command.callback
+}
+for panel, names in PANELS.items():
+    for name in names:
+        command = _COMMANDS[name]
         # Typer would keep the line breaks of a docstring, and break its long lines once more.
         text = command.help or inspect.getdoc(command.callback) or ""
         command.help = re.sub(r"(?<!\n)\n(?!\n|decentral |torchrun )", " ", text)
         command.cls = help_types.Command
-    app.add_typer(part.app)
+        command.rich_help_panel = panel
+        app.registered_commands.append(command)
 
 
 def _print_version(is_given: bool) -> None:

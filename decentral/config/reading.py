@@ -76,7 +76,11 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
     raw, folder = open_config(source)
     raw = override(raw, overrides or {})
     if raw.get("compare") is not None:
-        raise UserError("makes this a sweep; run it with decentral compare", "compare")
+        raise UserError(
+            "makes this a sweep; run it with decentral compare. To train the rest of the config"
+            " once, add compare=null",
+            "compare",
+        )
     find_files(raw, folder)
     _make_checkpoint_path_absolute(raw)
     config = in_steps(Config(**raw), source if isinstance(source, Config) else None)

@@ -46,7 +46,7 @@ METRIC_FORMATS = {
     "eval_accuracy_workers": "(workers' own {})",
 }
 # Advice to copy: an indented command on its own line, or a command at the end of a sentence.
-COMMAND = re.compile(r"^  decentral .*|(decentral (run|launch|compare)|wandb sync) [^,;]*$")
+COMMAND = re.compile(r"^  (decentral|mkdir) .*|(decentral (run|launch|compare)|wandb sync) [^,;]*$")
 # The columns that `launch` itself records.
 LAUNCH_COLUMNS = ("step", "period", "lr", "bytes_sent", "time_s", "workers")
 LAUNCH_COLUMNS += ("workers_lost", "workers_waiting")

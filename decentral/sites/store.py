@@ -107,11 +107,11 @@ class BucketStore(Storage):
         """Read at most `max_bytes + 1` bytes of the file `name`. Return None if it is absent."""
         with self._translating_errors("read", name), suppress(FileNotFoundError):
             if self._is_local:
-                os.lstat(f"{self._root}/{name}")
+                os.lstat(self._path(name))
                 with self._open(name) as file:
                     return file.read(max_bytes + 1)
             try:  # one GET, which costs a twelfth of a listing
-                return self._fs.cat_file(f"{self._root}/{name}", start=0, end=max_bytes + 1)
+                return self._fs.cat_file(self._path(name), start=0, end=max_bytes + 1)
             except Exception as error:  # each file system has exceptions of its own
                 if re.search("InvalidRange|range is not satisfiable", str(error), re.IGNORECASE):
                     return b""
@@ -126,7 +126,7 @@ class BucketStore(Storage):
                     self._write_local(name, content, os.link)
                 else:
                     with _in_memory if isinstance(self._fs, MemoryFileSystem) else nullcontext():
-                        self._fs.pipe_file(f"{self._root}/{name}", content, mode="create")
+                        self._fs.pipe_file(self._path(name), content, mode="create")
             except Exception:  # S3 has no exception of its own for a file that exists
                 if self.get(name, 1) is None:
                     raise
@@ -139,7 +139,7 @@ class BucketStore(Storage):
             if self._is_local:
                 self._write_local(name, content, os.replace)
             else:
-                self._fs.pipe_file(f"{self._root}/{name}", content)
+                self._fs.pipe_file(self._path(name), content)
 
     def names(self, folder: str) -> list[str]:
         """List the files and subfolders of `folder`, sorted by name."""

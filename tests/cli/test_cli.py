@@ -26,6 +26,7 @@ from decentral import Bucket, WorkerError, wrap
 from decentral.analysis.reports import write
 from decentral.analysis.reports.figure import figure
 from decentral.cli import app
+from decentral.cli.commands import advice, buckets, results, running, sweeps
 from decentral.cli.tools.connectivity import connectivity
 from decentral.cli.tools.plan.options import PlanOptions
 from decentral.records import progress
@@ -54,6 +55,34 @@ def test_every_help_shows_an_example(command, capsys):
 def test_help_lists_the_commands(command, capsys):
     assert command in COMMANDS
     assert f" {command} " in call(capsys, "--help")
+
+
+def test_help_groups_all_commands_and_begins_with_run_and_compare(capsys):
+    declared = [
+        each
+        for part in (running, sweeps, results, buckets, advice)
+        for each in part.app.registered_commands
+    ]
+    assert len(declared) == len(COMMANDS) == 15
+    said = call(capsys, "--help")
+    words = (
+        "Run and compare",
+        "│ run ",
+        "│ compare ",
+        "─ Clusters",
+        "│ launch ",
+        "─ Sites",
+        "│ export ",
+    )
+    places = [*map(said.index, words)]
+    assert places == sorted(places)
+
+
+@pytest.mark.slow
+def test_a_sweeps_config_says_how_to_run_it_once(capsys):
+    said = call(capsys, "run", "compare/digits", code=2)
+    remedy = said.split()[-1]
+    assert "step 2/2" in call(capsys, "run", "compare/digits", remedy, "steps=2", "engine=sim")
 
 
 @pytest.mark.slow

@@ -181,9 +181,10 @@ def test_a_sweep_stops_if_its_code_has_changed(folder, quick, monkeypatch, caplo
     assert labels() == ([], [])
     changed = METHOD.replace('"](period=period)', '"](period=2 * period)', 1)
     (folder / "own_method.py").write_text(changed)
-    with pytest.raises(decentral.UserError, match=r"code of own_method:ours has .* made 1 of"):
+    with pytest.raises(decentral.UserError, match=r"own_method:ours has .* made 1 of") as caught:
         labels()
-    next(folder.glob("out/points/ours*")).rename("old")
+    subprocess.run(caught.value.message.splitlines()[-1], shell=True, check=True)
+    assert len([*folder.glob("out/.outdated/*/ours*/summary.json")]) == 1
     assert labels() == (["ours seed=0"], [])
     (saved,) = folder.glob("out/points/ours*/code.json")
     assert labels() == ([], [])

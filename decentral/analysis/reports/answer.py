@@ -9,7 +9,6 @@ from decentral.analysis.reports.tables import (
     DEFAULT_CONDITIONS,
     P_HOLM,
     Table,
-    drop_columns,
     format_column,
     headings_of,
     p_text,
@@ -83,13 +82,10 @@ def held_equal(answers: Sequence[Answer]) -> str:
     return f"in equal {' or '.join(names)}"
 
 
-def standings(results: Results, *, is_narrow: bool = False) -> list[Table]:
-    """Tabulate the methods under each condition, or return [] if no group has a rival.
-
-    With `is_narrow`, the table omits the standard deviations and the p-values, to fit a terminal.
-    """
+def standings(results: Results) -> list[Table]:
+    """Tabulate the methods under each condition, or return [] if no group has a rival."""
     answers = results.answers
-    if not any(answer.ranked and len(answer.standings) > 1 for answer in answers):
+    if not results.has_rivals:
         return []
     has_methods = len(by_method(results.groups)) > 1
     sections = [(each.conditions, each.standings) for each in answers]
@@ -106,22 +102,23 @@ def standings(results: Results, *, is_narrow: bool = False) -> list[Table]:
         cells = [results.groups[each.row].runs for each in listed]
         values = [format_column(column, cells) for column in metrics]
         for standing, *texts in zip(listed, *values, strict=True):
-            if is_narrow:
-                texts = [text.partition(" ± ")[0] for text in texts]
             if standing.verdict in (Verdict.BEST, Verdict.EQUAL):
                 bold.add((len(rows), len(head) - 1))
             group = results.groups[standing.row]
             row = [results.legend(standing.row), *texts, _difference(standing)]
             row.append(p_text(standing.test.p_holm) if standing.test else "")
             row += [cost_text(results, name, group) for name in COSTS]
-            rows.append([*row, _verdict(standing, answer, group)])
+            rows.append([*row, verdict_text(standing, answer, group)])
     subject = "Each method at its best" if has_methods else "The best settings"
     where = " under each condition" if len(answers) > 1 else ""
     caption = f"{subject}{where}, ranked by {results.criterion.title} {held_equal(answers)}."
-    caption = " ".join([caption, *_remarks(results)])
+    if any(each.test for answer in answers for each in answer.standings):
+        caption += (
+            f" Differences in {results.main.title} have 95% intervals, corrected for all rivals."
+        )
+    caption = " ".join([caption, *caveats(results)])
     headings = headings_of(sections)
-    table = Table(caption, head, rows, frozenset(bold), headings, words=(0, len(head) - 1))
-    return [drop_columns(table, [P_HOLM]) if is_narrow else table]
+    return [Table(caption, head, rows, frozenset(bold), headings, words=(0, len(head) - 1))]
 
 
 def for_files(results: Results) -> list[Table]:
@@ -139,10 +136,9 @@ def cost_text(results: Results, name: str, group: Group) -> str:
     return written(fmean(values), column.unit, 3) if values else "–"
 
 
-def _remarks(results: Results) -> Iterator[str]:
+def caveats(results: Results) -> Iterator[str]:
+    """Yield the sentences that a reader of the verdicts must know."""
     listed = [each for answer in results.answers for each in answer.standings]
-    if any(each.test for each in listed):
-        yield f"Differences in {results.main.title} have 95% intervals, corrected for all rivals."
     cells = results.cells_of(results.main.name)
     if len({(*cells[each.row].values,) for each in listed if cells[each.row].values}) > 1:
         yield "The order and the differences use only the seeds that two rows share."
@@ -171,7 +167,8 @@ def _difference(standing: Standing) -> str:
     return f"{difference:+.{places}f} [{', '.join(ends)}]"
 
 
-def _verdict(standing: Standing, answer: Answer, group: Group) -> str:
+def verdict_text(standing: Standing, answer: Answer, group: Group) -> str:
+    """Return the verdict on `group`, which has this `standing` in `answer`."""
     if standing.verdict is Verdict.BEST and len(answer.standings) == 1:
         return "no rival"
     if standing.verdict is Verdict.BEST and answer.rows_with(*OPEN):

@@ -97,6 +97,11 @@ class Results:
         return ranking.best_of(self.groups, self.contests, rows, column)
 
     @property
+    def has_rivals(self) -> bool:
+        """Whether any group with a result competes with another group."""
+        return any(answer.ranked and len(answer.standings) > 1 for answer in self.answers)
+
+    @property
     def baseline_name(self) -> str:
         """The baseline's method and settings."""
         rows = {row for row in self.baselines if row is not None}

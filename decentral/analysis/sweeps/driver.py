@@ -44,7 +44,6 @@ from decentral.analysis.sweeps.places import (
     ChangedSweepError,
     differences,
     find,
-    is_finished,
     set_aside,
     update,
 )
@@ -85,6 +84,7 @@ from decentral.records.run_directory import (
     OUTDATED,
     TRAIN_LOSS,
     first_release,
+    has_finished,
     is_run,
     locked,
     read_code,
@@ -189,7 +189,7 @@ def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
     has_new_values = (before.grid, before.methods) != (now.grid, now.methods)
     if has_new_values and (problem := next(config_warnings(sweep), None)):
         raise UserError(problem, "compare")
-    if not resume and any(map(is_finished, directory.glob("points/*"))):
+    if not resume and any(map(has_finished, directory.glob("points/*"))):
         remedy = (
             "To train again, use a new directory. To keep its runs, continue it with --resume"
             f" {shell_words(directory)}"
@@ -198,9 +198,9 @@ def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
             raise UserError(f"{directory} holds a finished sweep. {remedy}")
         if has_new_values or before.seeds != now.seeds:
             raise UserError(f"{directory} holds a sweep with other values or seeds. {remedy}")
-    if outdated := [job for job in outdated if is_finished(job.directory)]:
+    if outdated := [job for job in outdated if has_finished(job.directory)]:
         raise ChangedSweepError(_files_of(outdated), [job.directory for job in outdated])
-    finished = [job for job in _jobs(sweep.points, run_dirs) if is_finished(job.directory)]
+    finished = [job for job in _jobs(sweep.points, run_dirs) if has_finished(job.directory)]
     changes = {job.directory: _changed_functions(job) for job in finished}
     if changed := {run: names for run, names in changes.items() if names}:
         names = sorted(set().union(*changed.values()))
@@ -223,14 +223,14 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
     directory = sweep.directory
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
-    waiting = {identity for identity, path in run_dirs.items() if not is_finished(path)}
+    waiting = {identity for identity, path in run_dirs.items() if not has_finished(path)}
     unfinished = [point for point in first_round if point.identity in waiting]
     for point in unfinished:
         require_secrets(point.config)
     kept_runs = {
         job.point.identity: job.directory
         for job in _jobs(sweep.points, run_dirs)
-        if is_finished(job.directory) or _can_resume(job)
+        if has_finished(job.directory) or _can_resume(job)
     }
     outer = receiver()
     with sent_to(outer.say, outer.warn) as verified:
@@ -268,7 +268,7 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in (*outdated, *earlier):
-            if is_finished(run_dirs[job.point.identity]):
+            if has_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
         if _has_changed_files(point for point in current.points if point.identity in waiting):
             if may_repeat:
@@ -311,9 +311,11 @@ def _run_unfinished(
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]
-    jobs = [job for job in _jobs(points, run_dirs) if not is_finished(job.directory)]
+    jobs = [job for job in _jobs(points, run_dirs) if not has_finished(job.directory)]
     if not jobs:
         return
+    # Seed by seed, so that an interrupted sweep already has a result for each method.
+    jobs.sort(key=lambda job: sweep.compare.all_seeds.index(job.point.config.seed))
     jobs = [job._replace(resumes=_can_resume(job)) for job in jobs]
     jobs = _with_first_defaults(jobs, sweep.directory)  # while their earlier runs are in place
     for job in jobs:
@@ -421,7 +423,7 @@ def _read_runs(points: Sequence[Point], run_dirs: Mapping[str, Path]) -> dict[st
         try:
             runs[point.identity] = read_run(directory)
         except UserError as error:
-            if is_finished(directory):
+            if has_finished(directory):
                 warn(f"{directory}: left out; {error}. To run it again, delete that folder")
     return runs
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from decentral.analysis.results.sweep_config import UNDECIDED
 from decentral.analysis.sweeps.comparison import Comparison
-from decentral.analysis.sweeps.places import is_finished
 from decentral.analysis.sweeps.spec import Sweep
+from decentral.records.run_directory import has_finished
 
 
 def deciding_runs(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Sweep:
@@ -51,6 +51,6 @@ def _with_seeds_for(
         for point in sweep.points
         if point.config.seed in sweep.compare.seeds
         or point.setting in finalists
-        or is_finished(run_dirs[point.identity])
+        or has_finished(run_dirs[point.identity])
     ]
     return replace(sweep, points=points)

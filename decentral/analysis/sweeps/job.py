@@ -17,7 +17,14 @@ from decentral.analysis.sweeps.same_task import DriverTask, verify
 from decentral.analysis.sweeps.spec import Point
 from decentral.config.storing import masks_of
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import open_file, read, read_summary, remove, write_atomically
+from decentral.records.run_directory import (
+    has_finished,
+    open_file,
+    read,
+    read_summary,
+    remove,
+    write_atomically,
+)
 from decentral.utils.masking import masked, without
 from decentral.utils.messages import say
 
@@ -102,7 +109,7 @@ def _clear_automatic_checkpoint(job: Job) -> None:
 
     directory = job.directory
     checkpoints = Checkpoints.of(job.point.config.checkpoint, directory)
-    if read_summary(directory).get("status") == "done" and not checkpoints.has_permanent():
+    if has_finished(directory) and not checkpoints.has_permanent():
         remove(directory / DEFAULT_FOLDER)
         for name in task_file.NAME, frozen_file.NAME:
             (directory / name).unlink(missing_ok=True)

@@ -8,6 +8,7 @@ import os
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -39,14 +40,15 @@ from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
 from decentral.records.run_directory import (
     OUTDATED,
+    has_finished,
     load_stored,
     open_file,
-    read_summary,
     remove,
     write_atomically,
 )
 from decentral.records.storage import Storage
 from decentral.utils.messages import warn
+from decentral.utils.quoting import shell_words
 
 
 class OtherSweepError(UserError):
@@ -59,10 +61,21 @@ class ChangedSweepError(UserError):
     def __init__(self, what: str, runs: Sequence[Path], *remedies: str):
         problem = (
             f"{what} has changed since the sweep made {len(runs)} of its runs, such as {runs[0]}."
-            " Restore it, or use a new directory. To repeat only these runs, move their folders"
-            " out of points/"
+            " Restore it, or use a new directory"
         )
-        super().__init__(". ".join([problem, *remedies]))
+        repeating = "To repeat only these runs, move them aside and resume the sweep:"
+        super().__init__(". ".join([problem, *remedies, f"{repeating}\n  {_moving_aside(runs)}"]))
+
+
+def _moving_aside(runs: Sequence[Path]) -> str:
+    """Return a shell command that moves `runs` from points/ to a new folder in OUTDATED."""
+    points = runs[0].parent
+    prefixes = sorted({run.name.partition("=")[0] + "=" for run in runs})  # one for each method
+    sources = " ".join(f"{shell_words(points / prefix)}*" for prefix in prefixes)
+    if {*runs} != {path for path in points.iterdir() if path.name.startswith((*prefixes,))}:
+        sources = shell_words(*runs)
+    target = shell_words(points.with_name(OUTDATED) / f"{datetime.now():%Y%m%d-%H%M%S}")
+    return f"mkdir -p {target} && mv {sources} {target}"
 
 
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
@@ -104,7 +117,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
         raise OtherSweepError(
             f"{directory} holds {len(unmatched)} runs that are not part of this sweep, such as"
             f" {'; '.join([path.name, *changes[:3]])}. A sweep may grow, but a different sweep"
-            " needs another directory",
+            " needs another directory.",
             "--out",
         )
     places = {p.identity: matched.get(p.identity, folder / p.name) for p in sweep.points}
@@ -132,10 +145,6 @@ def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path])
             if points and settings(before, config.name) == settings(now, config.name):
                 jobs.append(Job(points[0], unmatched.pop(identity)))
     return jobs
-
-
-def is_finished(path: Path) -> bool:
-    return read_summary(path).get("status") == "done"
 
 
 def differences(path: Path, points: Sequence[Point]) -> list[str]:
@@ -181,7 +190,7 @@ def _match_changed_files(
         try:
             config, rest = _read_stored_point(path, points)
         except UserError:
-            if not is_finished(path):
+            if not has_finished(path):
                 del unmatched[identity]  # the run was interrupted before it wrote its config
             continue
         by_paths = identify(config, str, *rest)
@@ -344,7 +353,7 @@ def update(points: Sequence[Point], places: dict[str, Path]) -> None:
 
 def set_aside(path: Path) -> None:
     """Move a run from points/ to the folder OUTDATED, or remove it if it has saved no work."""
-    if not (is_finished(path) or Checkpoints(Storage(path / DEFAULT_FOLDER)).has_any()):
+    if not (has_finished(path) or Checkpoints(Storage(path / DEFAULT_FOLDER)).has_any()):
         remove(path)
         return
     folder = path.parent.with_name(OUTDATED)

@@ -7,9 +7,10 @@ from functools import partial
 import numpy as np
 
 from decentral.analysis.reports import tables
-from decentral.analysis.reports.answer import COSTS, cost_text
+from decentral.analysis.reports.answer import COSTS, caveats, cost_text, verdict_text
 from decentral.analysis.reports.tables import headings_of, value_text
 from decentral.analysis.reports.text import text_lines
+from decentral.analysis.results import transient
 from decentral.analysis.results.columns import title
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group
@@ -23,10 +24,11 @@ from decentral.utils.units import deviation, written
 
 METRICS = ("eval_loss", "eval_accuracy", GAP)
 MAX_ROWS = 60
+VERDICT = "verdict"
 
 
 def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width: int) -> list[str]:
-    """Tabulate the mean and standard deviation over seeds for each group, as lines of text."""
+    """Tabulate each group's means over seeds, and its verdict, as lines of text."""
     ranked = {answer.conditions: answer.ranked for answer in results.answers}
     sections = []
     for name, members in results.panels:
@@ -46,8 +48,10 @@ def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width
     end = "judged models" if results.main.name.startswith(JUDGED) else end
     caption = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
     head = ["", *(name for name, _ in columns)]
-    lines = text_lines(tables.Table(caption, head, rows, headings=headings_of(sections)), width)
-    if remarks := _remarks(sweep, picked, len(labelled) - MAX_ROWS):
+    words = [place for place, name in enumerate(head) if name in ("", VERDICT)]
+    table = tables.Table(caption, head, rows, headings=headings_of(sections), words=words)
+    lines = text_lines(table, width)
+    if remarks := _remarks(sweep, results, picked, len(labelled) - MAX_ROWS):
         lines += ["", *textwrap.wrap(" ".join(remarks), width)]
     return lines
 
@@ -69,28 +73,39 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
     for name in dict.fromkeys([results.main.name, *(prefix + name for name in others)]):
         if name in known:
             heading = title(recorded_name(known[name]), results.groups)
-            columns.append((heading, partial(_spread, known[name])))
+            columns.append((heading, partial(_mean, known[name], name == results.main.name)))
+    if results.stages:
+        stages = {results.groups[row].label: str(each) for row, each in results.stages.items()}
+        columns.append(("transient stage", lambda group: stages.get(group.label, "")))
     if compare.one_machine:
         columns.append(("speed-up", lambda group: str(results.worths.of(group))))
     for name, heading in COSTS.items():
         if compare.budget is None or name != compare.budget.column:
             columns.append((heading, partial(cost_text, results, name)))
+    if results.has_rivals:
+        verdicts = {}
+        for answer in results.answers:
+            for standing in answer.standings:
+                group = results.groups[standing.row]
+                verdicts[group.label] = verdict_text(standing, answer, group)
+        columns.append((VERDICT, lambda group: verdicts.get(group.label, "")))
     return columns
 
 
-def _spread(column: Column, group: Group) -> str:
+def _mean(column: Column, with_deviation: bool, group: Group) -> str:
     if any(run.diverged for run in group.runs):
         return "diverged"
     values = [*column.by_seed(group.runs).values()]
     if not values or not np.isfinite(values).all():
         return "–"
     mean, spread = np.mean(values), deviation(values)
+    has_spread = with_deviation and len(values) > 1
     if column.name == GAP or abs(mean) >= 1e6:
-        return f"{mean:.1e} ±{spread:.0e}" if len(values) > 1 else f"{mean:.1e}"
-    return f"{mean:.3f} ±{spread:.3f}" if len(values) > 1 else f"{mean:.4f}"
+        return f"{mean:.1e} ±{spread:.0e}" if has_spread else f"{mean:.1e}"
+    return f"{mean:.3f} ±{spread:.3f}" if has_spread else f"{mean:.4f}"
 
 
-def _remarks(sweep: Sweep, picked: Sequence[Picked], omitted: int) -> list[str]:
+def _remarks(sweep: Sweep, results: Results, picked: Sequence[Picked], omitted: int) -> list[str]:
     """Return the sentences below the table. `omitted` rows have not fitted into it."""
     compare = sweep.compare
     remarks = [f"table.csv has {omitted} more rows."] if omitted > 0 else []
@@ -105,4 +120,8 @@ def _remarks(sweep: Sweep, picked: Sequence[Picked], omitted: int) -> list[str]:
         remarks.append("Compare only rows with the same seeds; the report has all differences.")
     if compare.one_machine:
         remarks.append("Speed-up: over one machine, in time to reach the same loss.")
+    if results.stages:
+        remarks.append(transient.explanation([*results.stages.values()]))
+    if results.has_rivals:
+        remarks += caveats(results)
     return remarks

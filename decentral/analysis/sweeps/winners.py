@@ -5,13 +5,11 @@ That config is tuned for the sweep's number of workers, and may fail with anothe
 
 import textwrap
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from decentral.analysis.reports.answer import held_equal, paragraph, standings
-from decentral.analysis.reports.tables import transient_stages
-from decentral.analysis.reports.text import text_lines
+from decentral.analysis.reports.answer import held_equal, paragraph
+from decentral.analysis.reports.tables import DEFAULT_CONDITIONS
 from decentral.analysis.results import alike, conditions
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group, by_method
@@ -66,7 +64,7 @@ def write_winners(
 def conclusion(
     sweep: Sweep, results: Results, width: int = 100, figures: bool = True
 ) -> Iterator[str]:
-    """Yield lines with the best methods, any transient stages, and the commands to go on with."""
+    """Yield lines with the best methods, and the commands to go on with."""
     if not (files := _files(results)):
         return
     # If several files have the same config, the last one is winner.yaml.
@@ -75,18 +73,16 @@ def conclusion(
     yield ""
     if headline := paragraph(results):
         yield from [*textwrap.wrap(headline, width, break_on_hyphens=False), ""]
-    tables = standings(results, is_narrow=True)
-    if not tables and len(results.answers) > 1:
-        yield "No two configs have a result under the same conditions, so there is no winner."
-        return
-    for table in tables:
-        headings = dict(table.headings)
-        for place, each in zip(table.headings, results.answers, strict=False):
-            if _has_winner(each) and each.ranked[0] in file_of:
-                headings[place] += f" ({file_of[each.ranked[0]]})"
-        yield from [*text_lines(replace(table, headings=headings), width), ""]
-    for table in transient_stages(results):
-        yield from [*text_lines(table, width), ""]
+    if len(results.answers) > 1:
+        if not results.has_rivals:
+            yield "No two configs have a result under the same conditions, so there is no winner."
+            return
+        for each in filter(_has_winner, results.answers):
+            row = each.ranked[0]
+            line = f"Best with {each.conditions or DEFAULT_CONDITIONS}: {results.legend(row)}"
+            if row in file_of:
+                line += f" ({file_of[row]})"
+            yield from textwrap.wrap(line, width, subsequent_indent="  ", break_on_hyphens=False)
     for row in [row for row in winners if row in file_of][:1]:
         yield from _training_lines(sweep.directory / file_of[row], results.groups[row])
     yield from race_advice(sweep, results, figures)

@@ -93,7 +93,7 @@ def compare(
         with Interruptible(Watcher()), sent_to(receiver().say, receiver().warn) as received:
             comparison = driver.conduct(sweep, show_sweep.Terminal(console), resume is not None)
     except (OtherSweepError, ChangedSweepError) as error:
-        lines = [f"{error.message}."]
+        lines = [error.message]
         has_sweep = (sweep.directory / "compare.yaml").is_file()
         if resume is None and has_sweep and isinstance(error, OtherSweepError):
             lines += ["To continue the stored sweep:", resuming]

@@ -134,7 +134,7 @@ def has_other_run(directory: Path, contents: Mapping[str, bytes], location: str 
     losses may differ, for example if the archived run has continued with fewer workers.
     """
     with suppress(OSError, UserError):
-        is_done = run_directory.read_summary(directory).get("status") == "done"
+        is_done = run_directory.has_finished(directory)
         if is_done or masked(run_directory.read_config(directory).checkpoint.path) != masked(
             location
         ):

@@ -112,7 +112,7 @@ class TestWinners:
         grid = {"workers": [4, 10], "optimizer.lr": [1e-6, 0.1]}
         comparison = decentral.compare(quick, compare={"grid": grid})
         rows = re.findall(
-            r"workers (\d+) \((.*)\):\nlr 0.1 ",
+            r"Best with workers (\d+): lr 0.1 \((.*)\)",
             "\n".join(conclusion(comparison.sweep, comparison.results)),
         )
         assert rows == [("4", "winner-2.yaml"), ("10", "winner-1.yaml")]

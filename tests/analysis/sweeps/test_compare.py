@@ -828,3 +828,11 @@ def test_a_ray_cluster_gives_identical_records(cluster, sweep, tmp_path, runner,
     assert len(here) == 10
     assert ray == here
     assert all(not math.isnan(row["loss"]) for rows in ray.values() for row in rows)
+
+
+@pytest.mark.slow
+def test_a_sweep_runs_all_methods_with_one_seed_before_the_next(quick, runner, tmp_path):
+    compare = {"methods": {"a": {}, "b": {"algorithm.period": 3}}, "seeds": [5, 1]}
+    decentral.compare(quick, steps=2, compare=compare, out=tmp_path / "sweep")
+    labels = [job.point.label for job in runner.jobs]
+    assert labels == ["a seed=5", "b seed=5", "a seed=1", "b seed=1"]

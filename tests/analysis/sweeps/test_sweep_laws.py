@@ -107,7 +107,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
         )
         grid = figure_table([], {}, x="algorithm.period", say=len)
         final = tables.finals(results, [results.main])
-        lines = [*conclusion(comparison.sweep, comparison.results, 120)]
+        lines = comparison.lines(120)
         for place, workers in enumerate([4, 8]):
             sums = Counter()
             for point in comparison.sweep.points:
@@ -124,7 +124,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
                 lr,
             )
             start = next(n for n, line in enumerate(lines) if line.startswith(f"workers {workers}"))
-            assert lines[start + 1].startswith(f"{method} H={period}, lr {lr}")
+            assert re.match(rf"{method} H={period} +{lr} ", lines[start + 1])
             listed = [results.groups[each.row].method for each in results.answers[place].standings]
             assert listed == [*dict.fromkeys(key[0] for key in ranked)]
             bold = {row: final.rows[row][0] for row, _ in final.best if row // 6 == place}
@@ -140,6 +140,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
         assert re.fullmatch(r"workers 4: from local H=2, lr 0\.[12]", heading)
         lines = comparison.lines(80)
         assert max(len(line) for line in lines if "decentral" not in line) <= 80
+        assert sum(line.startswith("─") for line in lines) == 1
 
 
 def test_the_order_of_methods_and_seeds_changes_no_verdict(drawn):
