@@ -128,7 +128,7 @@ PUBLIC: dict[str, dict[str, str]] = {
     },
 }
 
-# The members that most users need. The reference lists the other public members without a
+# The members that most users need. The Python reference lists the other public members without a
 # description, which `help` shows.
 DESCRIBED = {
     "decentral.Result": """
@@ -140,7 +140,8 @@ DESCRIBED = {
         url quorum grace_s patience_s delay site total_steps total_tokens outlier_factor""",
     "decentral.training.replica.Replica": """
         x state step lr gradient descend local_step average mix_ mean_""",
-    "decentral.training.rule.Rule": "requires",
+    "decentral.training.rule.Rule": "requires keeps plain_sgd uses_lr plain_average",
+    "decentral.algorithms.Algorithm": "rule between schedule",
     "decentral.algorithms.RuleState": "remembers model_copies",
 }
 
@@ -307,8 +308,11 @@ def commands() -> str:
     return "\n\n".join(sections)
 
 
-def public_names(names: Mapping[str, str]) -> str:
-    """A section for each name of a part of PUBLIC: its signature, summary and members."""
+def public_names(names: Mapping[str, str], lists_all: bool = True) -> str:
+    """A section for each name of a part of PUBLIC: its signature, summary and members.
+
+    Without `lists_all`, only the DESCRIBED members are shown, but all must exist.
+    """
     sections = []
     for path, members in names.items():
         module, _, name = path.rpartition(".")
@@ -317,12 +321,15 @@ def public_names(names: Mapping[str, str]) -> str:
         # Users construct few of the classes that have members, and Config takes the config's keys.
         is_called = not members or name == "Average"
         shown = _signature(found) if is_called and found is not Config else ""
-        sections += [f"### {path}", f"`{name}{shown}`: {summary}" if shown else summary]
         labels = {member: _member_label(found, member) for member in members.split()}
         described = [member for member in labels if member in DESCRIBED.get(path, "").split()]
+        if not (described or lists_all):
+            continue
+        sections += [f"### {path}", f"`{name}{shown}`: {summary}" if shown else summary]
         rows = [f"- `{labels[member]}`: {_member_summary(found, member)}" for member in described]
         sections.append("\n".join(rows))
-        if others := [f"`{label}`" for member, label in labels.items() if member not in described]:
+        others = [f"`{label}`" for member, label in labels.items() if member not in described]
+        if others and lists_all:
             sections.append(f"{'Other members' if described else 'Members'}: {', '.join(others)}.")
     return "\n\n".join(filter(None, sections))
 
@@ -391,7 +398,10 @@ MADE = {
     "the names that a config chooses from": choices,
     "the names of torch's schedulers": lr_schedules,
     "the commands": commands,
-    **{title: partial(public_names, names) for title, names in PUBLIC.items()},
+    "the Python reference": partial(public_names, PUBLIC["the Python reference"]),
+    "the reference for methods": partial(
+        public_names, PUBLIC["the reference for methods"], lists_all=False
+    ),
 }
 
 

@@ -164,8 +164,8 @@ def test_without_the_names_of_its_hooks_an_optimizer_is_torchs_own(monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_design_lists_every_file_with_a_function_mode():
-    page = (PACKAGE.parent / "docs/design.md").read_text().partition("## Patches, function")[2]
+def test_the_contributors_guide_lists_every_file_with_a_function_mode():
+    page = (PACKAGE.parent / "CONTRIBUTING.md").read_text().partition("## Patches and function")[2]
     mode = re.compile(r"^class \w+\(Torch(Function|Dispatch)Mode\)", re.MULTILINE)
     files = [path for path in PACKAGE.rglob("*.py") if mode.search(path.read_text())]
     assert files
