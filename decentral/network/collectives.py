@@ -5,6 +5,7 @@ encoded values. As in gossip.py, nothing is applied before all parts have arrive
 """
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -14,8 +15,10 @@ from decentral.core.comm import Pending, accumulation_dtype, all_finite, summed_
 from decentral.core.events import all_reduce_bytes
 from decentral.errors import PeerError
 from decentral.network.headers import Partners
-from decentral.network.interfaces import Peer
 from decentral.network.transport import Receive
+
+if TYPE_CHECKING:  # peer.py imports this module
+    from decentral.network.peer import PeerComm
 
 
 class MeanExchange:
@@ -38,7 +41,7 @@ class MeanExchange:
 
     def __init__(
         self,
-        comm: Peer,
+        comm: PeerComm,
         x: Tensor,
         step: int,
         counted: bool = True,
@@ -151,7 +154,7 @@ class MeanExchange:
 
 
 def count_all_reduce(
-    comm: Peer,
+    comm: PeerComm,
     x: Tensor,
     step: int,
     group: dist.ProcessGroup | None = None,
@@ -180,7 +183,7 @@ class DirectExchange:
 
     def __init__(
         self,
-        comm: Peer,
+        comm: PeerComm,
         is_queued: bool = False,
         allocate: Callable[[Sequence[int]], Tensor] | None = None,
     ):

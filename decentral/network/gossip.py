@@ -8,15 +8,17 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
 from decentral.core.comm import BLOCK_BYTES, Decode, Mix, accumulation_dtype, is_finite, nbytes
-from decentral.network.interfaces import Peer
 from decentral.network.transport import Exchange, Receive
 from decentral.network.weighted_sum import WeightedSum
+
+if TYPE_CHECKING:  # peer.py imports this module
+    from decentral.network.peer import PeerComm
 
 # A large message travels in pieces, so that averaging overlaps with the transfer.
 GOSSIP_PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
@@ -47,7 +49,7 @@ class NeighbourExchange:
         parts: The parts that have started.
     """
 
-    def __init__(self, comm: Peer, step: int, is_queued: bool = False):
+    def __init__(self, comm: PeerComm, step: int, is_queued: bool = False):
         self._comm = comm
         self._step = step
         self._is_queued = is_queued
@@ -146,7 +148,7 @@ class InPlaceGossip:
 
     def __init__(
         self,
-        comm: Peer,
+        comm: PeerComm,
         x: Tensor,
         step: int,
         in_parts: bool = False,

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decentral.core.comm import all_finite
 from decentral.network.gossip import InPlaceGossip, Piece
-from decentral.network.interfaces import Peer
+from decentral.network.peer import PeerComm
 
 
 class StreamGossip(InPlaceGossip):
@@ -18,7 +18,7 @@ class StreamGossip(InPlaceGossip):
     and is finite. `finish` checks both. All workers or none must use this class.
     """
 
-    def __init__(self, comm: Peer, x: Tensor, step: int, in_parts: bool, scratch: Tensor):
+    def __init__(self, comm: PeerComm, x: Tensor, step: int, in_parts: bool, scratch: Tensor):
         super().__init__(comm, x, step, in_parts, scratch)
         self._comm = comm
         self._step = step
