@@ -30,7 +30,8 @@ from decentral.analysis.sweeps.one_machine import NAME
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.options import checked_options
 from decentral.cli.tools.plan.planning import Plan, plan
-from decentral.cli.tools.plan.show_plan import prefers_one_machine
+from decentral.cli.tools.plan.show_plan import best_over_one
+from decentral.cli.tools.plan.worth import one_machine_is_as_good
 
 PANEL = Panel("gpt", 8)
 TOLERANCE = 0.1
@@ -67,7 +68,9 @@ def choice_of_plan(network: Mapping[str, Any], ddp_overlap: bool) -> tuple[Candi
     ):  # as for a large model
         found = plan(options)
     assert isinstance(found, Plan)
-    for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):
+    if one_machine_is_as_good(best_over_one(found)):
+        return None
+    for each in (e.candidate for e in found.estimates):
         entrant = PLANNED.get((each.method, each.topology, each.period))
         if entrant is not None and each.bits != 1:
             each = replace(each, ddp_recipe=False)  # the stored runs have no warm-up

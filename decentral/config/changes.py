@@ -58,9 +58,9 @@ def _problem_with_rates(before: Config, now: Config) -> str | None:
 def _problem_with_batches(before: Config, now: Config) -> str | None:
     if now.norm_test is not None:
         return "norm_test chooses the number of batches in a step. Start a new run"
-    samples = before.task.batch_size * before.gradient.accumulate
+    samples = before.samples_per_step
     size = now.task.batch_size
-    if size * now.gradient.accumulate != samples:
+    if now.samples_per_step != samples:
         remedy = f"Choose a task.batch_size that divides {samples}"
         if samples % size == 0:
             remedy = f"With task.batch_size={size}, set gradient.accumulate={samples // size}"

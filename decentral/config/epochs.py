@@ -44,8 +44,7 @@ def steps_for_samples(config: Config, samples: int, workers: int | None = None) 
 def _steps_of_all(config: Config, samples: int, workers: int | None) -> int:
     if config.task.sampling == "full":
         return 1
-    batch = config.task.batch_size * config.gradient.accumulate
-    return -(-samples // ((workers or config.workers) * batch))
+    return -(-samples // ((workers or config.workers) * config.samples_per_step))
 
 
 def with_samples(config: Config, samples: int, workers: int | None = None) -> Config:

@@ -72,7 +72,7 @@ def scale_learning_rate(config: Config) -> Config:
         old = _Scalable.model_validate(options)
     except ValidationError as error:
         raise validation_error(error, "optimizer") from None
-    batch = config.workers * config.task.batch_size * config.gradient.accumulate
+    batch = config.workers * config.samples_per_step
     kappa = batch / scale.reference_batch
     factor = lr_factor(scale.rule, kappa)
     is_elastic = config.min_workers is not None
@@ -110,7 +110,7 @@ def schedule_sets_lr(config: Config) -> bool:
 def scaled_for(config: Config, workers: int) -> Config:
     """Return `config` with the optimizer's options that `scale_lr` gives a run of `workers`."""
     scale = config.scale_lr
-    batch = workers * config.task.batch_size * config.gradient.accumulate
+    batch = workers * config.samples_per_step
     if scale is None or scale.reference_batch == batch:
         return config
     optimizer = scale_learning_rate(config.model_copy(update={"workers": workers})).optimizer
@@ -123,10 +123,9 @@ def rescale_of(config: Config) -> Rescale | None:
     scale = config.scale_lr
     if scale is None:
         return None
-    batch = config.task.batch_size * config.gradient.accumulate
 
     def rescale(group: Mapping[str, Any], workers: int) -> dict[str, Any]:
-        kappa = workers * batch / scale.reference_batch
+        kappa = workers * config.samples_per_step / scale.reference_batch
         return {} if kappa == 1 else _scaled(group, config.optimizer.name, scale.rule, kappa)
 
     return rescale

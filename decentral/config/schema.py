@@ -657,6 +657,11 @@ class Config(Keys):
             _check_workers(self)
 
     @property
+    def samples_per_step(self) -> int:
+        """The number of samples in all batches of one worker's step."""
+        return self.task.batch_size * self.gradient.accumulate
+
+    @property
     def local_epochs(self) -> int | None:
         """`algorithm.local_epochs` of a built-in method. A user's own method gets the option."""
         return None if self.algorithm.is_own else self.algorithm.options.get("local_epochs")

@@ -71,10 +71,10 @@ OBJECTS = {
 def test_a_stored_object_matches_only_an_equal_one(name):
     make = OBJECTS[name]
     stored = load(to_json(config_with(make(0))))
-    check_same_config(stored, config_with(make(0)), {})
-    check_same_config(load(yaml.safe_load(dump(config_with(make(0))))), config_with(make(0)), {})
+    check_same_config(stored, config_with(make(0)))
+    check_same_config(load(yaml.safe_load(dump(config_with(make(0))))), config_with(make(0)))
     with pytest.raises(UserError, match=r"keeps its task\.setting"):
-        check_same_config(stored, config_with(make(1)), {})
+        check_same_config(stored, config_with(make(1)))
 
 
 @pytest.mark.nightly
@@ -82,7 +82,7 @@ def test_stored_objects_match_in_another_process():
     stored = {name: to_json(config_with(make(0))) for name, make in OBJECTS.items()}
     code = f"""from {__name__} import *
 for name, stored in {stored!r}.items():
-    check_same_config(load(stored), config_with(OBJECTS[name](0)), {{}})"""
+    check_same_config(load(stored), config_with(OBJECTS[name](0)))"""
     here = Path(__file__).parent
     python("-c", code, cwd=here, PYTHONPATH=str(here.parents[1]), PYTHONHASHSEED="7")
 

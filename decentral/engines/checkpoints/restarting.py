@@ -66,7 +66,7 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
     if period_of(config) == EPOCH:
         derived["steps_per_epoch"] = before.steps_per_epoch
-    check_same_config(before, load(config, derived) if derived else config, {})
+    check_same_config(before, load(config, derived) if derived else config)
     has_same_path = masked(before.checkpoint.path) == masked(config.checkpoint.path)
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":

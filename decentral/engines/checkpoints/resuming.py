@@ -464,7 +464,7 @@ def _with_stored_optimizer(
     differences = _differences_after_scaling(before, unscaled, scale)
     if not differences.keys() <= adjustable_values(unscaled).keys():
         return unscaled
-    batch = config.workers * before.task.batch_size * before.gradient.accumulate
+    batch = config.workers * before.samples_per_step
     factor = lr_factor(scale.rule, batch / scale.reference_batch)
     if not all(isinstance(rate, int | float) for rate in differences.values()):
         return unscaled
@@ -476,7 +476,7 @@ def _is_rescaled(before: Config, config: Config, workers: int) -> bool:
     """Return whether `config` has the optimizer of `before`, scaled from a run of `workers`."""
     if not has_scaled_lr(config) or config.workers == workers:
         return False
-    batch = workers * before.task.batch_size * before.gradient.accumulate
+    batch = workers * before.samples_per_step
     for rule in ("linear", "sqrt"):  # a run with fixed workers does not store its rule
         scale = ScaleConfig(rule=rule, reference_batch=batch)
         with suppress(UserError):  # the rule does not apply to this optimizer
@@ -578,20 +578,21 @@ def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
     return {}
 
 
-def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
-    """Raise UserError if the configs differ in a key that a resumed run must keep.
-
-    `same_files` maps each data file's path to the original path with the same content, so that a
-    moved file does not count as a change.
-    """
+def check_same_config(before: Config, now: Config) -> None:
+    """Raise UserError if the configs differ in a key that a resumed run must keep."""
     before = with_objects(before, now)
     now = with_stored_defaults(now, before)
     if _is_rescaled(before, now, before.workers):
         now = _with_optimizer_of(before, now)
-    _check_same_keys(before, now, same_files)
+    _check_same_keys(before, now, same_files={})
 
 
 def _check_same_keys(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
+    """Raise UserError for the first key that has changed, but must not.
+
+    `same_files` maps each data file's path to the original path with the same content, so that a
+    moved file does not count as a change.
+    """
     old, new = (
         data_files.replace(
             to_json(with_implied_options(config), exclude={*MAY_CHANGE, "scale_lr"}),

@@ -36,11 +36,10 @@ class Epoch(NamedTuple):
     def of(cls, config: Config, data_size: int, order: DataOrder) -> Epoch:
         """Return the epoch of `config`, which may be a pass of the initial or of all workers."""
         steps = config.steps_per_epoch or 0
-        batch = config.task.batch_size * config.gradient.accumulate
         for workers in order.split, config.workers:
             is_one_pass = steps == steps_for_samples(config, data_size, workers)
             if is_one_pass and config.task.sampling != "full":
-                return cls(data_size, steps, steps * workers * batch)
+                return cls(data_size, steps, steps * workers * config.samples_per_step)
         return cls(data_size, steps, 0)
 
 

@@ -2,13 +2,11 @@
 
 import copy
 
-import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.tasks import Task
-from decentral.tasks.task import WithLoss, model_and_loss, top1
+from decentral.tasks.task import Task, WithLoss, model_and_loss, top1
 from decentral.training.model import trials
 from decentral.training.model.module_copies import copy_module
 
@@ -32,7 +30,7 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
     both = WithLoss(task.model, loss)
     unused: set[str] = set()
     with trials.optional(task):
-        trial = trials.cpu_copy(both, torch.float32, config.gradient.autocast)
+        trial = trials.cpu_copy(both, config.gradient.autocast)
         left = names
         for forward in trials.first_losses(task, trial, shard, config.task.batch_size, config):
             if left:

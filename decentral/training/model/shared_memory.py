@@ -7,8 +7,7 @@ from torch import Tensor, nn
 
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.tasks import Task
-from decentral.tasks.task import WithLoss
+from decentral.tasks.task import Task, WithLoss
 from decentral.training.model import trials
 
 
@@ -40,7 +39,7 @@ def check_shared_memory(task: Task, shard: Tensor, config: Config) -> None:
 def _moved_by_pass(task: Task, module: nn.Module, shard: Tensor, config: Config) -> set[str]:
     """Return the parameters that a pass assigns, as in `teacher.data = mean`."""
     with trials.optional(task):
-        model = trials.cpu_copy(module, torch.float32, config.gradient.autocast)
+        model = trials.cpu_copy(module, config.gradient.autocast)
         before = {name: p.detach() for name, p in model.module.named_parameters()}
         trials.first_losses(task, model, shard, config.task.batch_size, config)[0]()
         return {n for n, p in model.module.named_parameters() if not p.is_set_to(before[n])}

@@ -124,9 +124,9 @@ def _bounded(max_bytes: float) -> Iterator[None]:
         yield
 
 
-def cpu_copy(module: nn.Module, dtype: torch.dtype, autocast: str | None = None) -> FlatModel:
-    """Return a copy of `module` for `first_losses`."""
-    return FlatModel(copy_module(module), dtype, autocast=autocast, with_x=False)
+def cpu_copy(module: nn.Module, autocast: str | None = None) -> FlatModel:
+    """Return a float32 copy of `module` for `first_losses`."""
+    return FlatModel(copy_module(module), torch.float32, autocast=autocast, with_x=False)
 
 
 def first_losses(

@@ -6,7 +6,6 @@
 from collections.abc import Collection
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
@@ -25,7 +24,7 @@ def output_layer_warnings(task: Task, shard: Tensor, config: Config) -> list[str
         return []
     names: list[str] = []
     with trials.optional(task):
-        trial = trials.cpu_copy(task.model, torch.float32, config.gradient.autocast)
+        trial = trials.cpu_copy(task.model, config.gradient.autocast)
         [forward] = trials.first_losses(task, trial, shard, trials.MIN_SAMPLES, config)
         last = _last_matrices(forward(), trial.module) & chosen_matrices(chosen, trial.module)
         names = [name for name, p in trained_by_name(trial.module).items() if id(p) in last]

@@ -51,7 +51,7 @@ def test_the_start_holds_two_models(monkeypatch):
 
 @pytest.mark.parametrize("has_hook", [False, True])
 def test_each_gradient_is_measured_and_a_users_hook_sees_the_others(has_hook):
-    model = trials.cpu_copy(nn.ParameterList(map(torch.tensor, (2.0, 3.0, 4.0))), torch.float32)
+    model = trials.cpu_copy(nn.ParameterList(map(torch.tensor, (2.0, 3.0, 4.0))))
     first, last, inner = model.module
     outside = nn.Parameter(torch.tensor(1.0))
     outside.grad = torch.tensor(7.0)

@@ -294,7 +294,7 @@ def _read_task(
     if "data" not in options.model_fields_set and (is_skewed or experiment.task.shards is not None):
         known["data"] = "non_iid"
     if options.epochs:
-        batch = workers * config.task.batch_size * config.gradient.accumulate
+        batch = workers * config.samples_per_step
         known["batch"] = options.batch or batch
         known["samples"] = options.samples or batch * (experiment.epoch_steps or 0)
         if not known["samples"]:

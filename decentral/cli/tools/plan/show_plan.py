@@ -37,14 +37,10 @@ def tables(plan: Plan, top: int) -> list[RenderableType]:
         return [*output, _search_table(plan, top)]
     if not plan.cluster.compute_s:
         return output
-    return [*one_machine_notice(_best_over_one(plan)), *output, *_parallel_sgd(plan)]
+    return [*one_machine_notice(best_over_one(plan)), *output, *_parallel_sgd(plan)]
 
 
-def prefers_one_machine(plan: Plan) -> bool:
-    return one_machine_is_as_good(_best_over_one(plan))
-
-
-def _best_over_one(plan: Plan) -> Range:
+def best_over_one(plan: Plan) -> Range:
     """Return the best candidate's time to reach a loss, relative to a single machine."""
     best_s = plan.estimates[0].progress_s
     return _time_over_one(plan, Candidate("parallel_sgd"), best_s)
