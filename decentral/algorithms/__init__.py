@@ -20,9 +20,9 @@ from decentral.algorithms.schedules import (
     PostLocal,
     QuadraticRule,
 )
+from decentral.core.comm import Averaging
 from decentral.core.rule import RuleState, StepRule
 from decentral.core.schedules import Every, Never, Schedule
-from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.utils.signatures import signature

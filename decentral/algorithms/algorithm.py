@@ -11,7 +11,7 @@ from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.schedules import Adaptive
 from decentral.core.adapt_then_combine import AdaptThenCombine
 from decentral.core.averaging.models import ModelAverage
-from decentral.core.comm import Comm
+from decentral.core.comm import Averaging, Comm
 from decentral.core.extensions import Extension
 from decentral.core.keys import Keys
 from decentral.core.method import Method
@@ -19,7 +19,6 @@ from decentral.core.mixing import Mixing
 from decentral.core.replica import AveragingOptions
 from decentral.core.rule import RuleState, StepRule
 from decentral.core.schedules import Every, Never, Schedule
-from decentral.core.segment import Averaging
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
 from decentral.network.averaging.encoded import start_change

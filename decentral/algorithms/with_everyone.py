@@ -17,8 +17,8 @@ from decentral.algorithms.rules.scaffold import Scaffold
 from decentral.algorithms.schedules import AtRandom, Hierarchical, PostLocal, QuadraticRule
 from decentral.config.options import call_chosen
 from decentral.config.types import StepsOrShare
+from decentral.core.comm import Averaging
 from decentral.core.schedules import Every
-from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
 from decentral.network.codecs.quantization import MessageBits
 from decentral.utils.numbers import (

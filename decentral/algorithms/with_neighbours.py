@@ -36,8 +36,8 @@ from decentral.algorithms.schedules import Adaptive, ConsensusControl
 from decentral.config.options import call_chosen
 from decentral.config.types import StepsOrShare
 from decentral.core.adapt_then_combine import AdaptThenCombine
+from decentral.core.comm import Averaging
 from decentral.core.schedules import Every
-from decentral.core.segment import Averaging
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.training.interfaces import Outer
 from decentral.utils.numbers import Count, Fraction, NonNegative, Positive, PositiveInt, Share

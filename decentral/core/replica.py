@@ -19,11 +19,10 @@ from decentral.core.averaging.checksums import make_equal_
 from decentral.core.averaging.codec_state import CodecState
 from decentral.core.averaging.models import ModelAverage, Models, PendingAverage
 from decentral.core.averaging.overlap import Overlap
-from decentral.core.comm import Comm, Finish, Pending, PendingMean
+from decentral.core.comm import Averaging, Comm, Finish, Pending, PendingMean
 from decentral.core.keys import Keys
 from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.measurements import sketch, squared_distance
-from decentral.core.segment import Averaging
 from decentral.core.weighting import Weighting, scaled_step
 from decentral.errors import UserError
 from decentral.utils.counter_random import hash64

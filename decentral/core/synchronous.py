@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.core.averaging.models import PendingAverage
-from decentral.core.comm import Comm, accumulation_dtype, is_finite
+from decentral.core.comm import Averaging, Comm, accumulation_dtype, is_finite
 from decentral.core.extensions import Extension, Recipe
 from decentral.core.keys import Keys
 from decentral.core.local_optimizer import LocalOptimizer
@@ -20,7 +20,7 @@ from decentral.core.measurements import CHECK_EVERY, per_worker
 from decentral.core.method import Method
 from decentral.core.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.core.rule import StepRule
-from decentral.core.segment import Averaging, Report, Segment
+from decentral.core.segment import Report, Segment
 from decentral.errors import UserError
 
 

@@ -66,6 +66,9 @@ class Weighting:
         workers: The indices of the replica's workers, int64 [...].
         samples: The number of samples of each member, or None for equal weights.
         participation: Draws the active workers of each round, or None if all are active.
+
+    Attributes:
+        sample_weights: Each worker's samples divided by the mean over all members, float64 [...].
     """
 
     def __init__(
@@ -81,7 +84,7 @@ class Weighting:
         self._device = workers.device
         sizes = np.ones(len(members)) if samples is None else np.array(samples, dtype=float)
         self.member_weights = sizes / sizes.mean()
-        self._weights = self._select_local(self.member_weights)
+        self.sample_weights = self._select_local(self.member_weights)
 
     def activity(self, step: int) -> Tensor | None:
         """Return per-worker weights that restrict a mean over all workers to the active workers.
@@ -101,15 +104,10 @@ class Weighting:
             return self.activity(step)
         return self._select_local(participation.trains(step, self._members).astype(float))
 
-    @property
-    def sample_weights(self) -> Tensor:
-        """Each worker's number of samples divided by the mean over all workers, float64 [...]."""
-        return self._weights
-
     def weights(self, step: int) -> Tensor:
         """Return the averaging weights at `step`, float64 [...]."""
         activity = self.activity(step)
-        return self._weights if activity is None else self._weights * activity
+        return self.sample_weights if activity is None else self.sample_weights * activity
 
     def shares(self, step: int) -> Tensor:
         """Return the `weights` at `step`, scaled to a mean of 1 over all workers."""
@@ -138,7 +136,7 @@ class Weighting:
         among = None
         if self._participation is not None:
             among = min(comm.n, self._participation.count(comm.n) + 1)
-        weights = self._weights if include_idle else self.weights(step)
+        weights = self.sample_weights if include_idle else self.weights(step)
         return start_weighted_mean(comm, v, weights, step, counted, of_group, among)
 
     def _select_local(self, values: np.ndarray) -> Tensor:

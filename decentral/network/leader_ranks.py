@@ -10,9 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.core.comm import PeerError
 from decentral.core.mixing import Mixing
-from decentral.errors import UserError
+from decentral.errors import PeerError, UserError
 from decentral.network.peer import PeerComm
 from decentral.network.transport import Transport
 

@@ -4,10 +4,10 @@ import math
 
 import torch
 
+from decentral.core.comm import Averaging
 from decentral.core.norms import norm
 from decentral.core.replica import Replica
 from decentral.core.rule import StepRule
-from decentral.core.segment import Averaging
 from decentral.utils.counter_random import hash64, normal
 
 MAX_EXPONENT = 60.0  # of a weight: e^60 and its inverse are well within the range of float32

@@ -1,8 +1,8 @@
 """EXTRA: combine-then-adapt gossip with a correction that removes its bias."""
 
+from decentral.core.comm import Averaging
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 
 
 class Extra(StepRule):

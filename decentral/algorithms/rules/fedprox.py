@@ -1,8 +1,8 @@
 """FedProx: Local SGD with a proximal term, which holds workers near the last global average."""
 
+from decentral.core.comm import Averaging
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 
 
 class FedProx(StepRule):

@@ -17,10 +17,9 @@ from decentral.algorithms.fragments import (
     pseudo_gradient,
 )
 from decentral.core.averaging.models import Stages
-from decentral.core.comm import is_finite
+from decentral.core.comm import Averaging, is_finite
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 from decentral.errors import UserError
 from decentral.network.averaging.encoded import mean_stages
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole

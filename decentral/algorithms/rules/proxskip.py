@@ -1,9 +1,9 @@
 """ProxSkip, also called Scaffnew: control variates, and global averages at random steps."""
 
 from decentral.algorithms.rules.scaffold import average_and_correct
+from decentral.core.comm import Averaging
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 
 
 class ProxSkip(StepRule):

@@ -2,9 +2,9 @@
 
 import torch
 
+from decentral.core.comm import Averaging
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 
 
 class Relay(StepRule):

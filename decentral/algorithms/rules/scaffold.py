@@ -3,10 +3,9 @@
 import torch
 from torch import Tensor
 
-from decentral.core.comm import accumulation_dtype
+from decentral.core.comm import Averaging, accumulation_dtype
 from decentral.core.replica import Replica
 from decentral.core.rule import RuleState, StepRule
-from decentral.core.segment import Averaging
 
 
 class Scaffold(StepRule):

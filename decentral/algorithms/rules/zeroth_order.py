@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor
 
+from decentral.core.comm import Averaging
 from decentral.core.replica import Replica
 from decentral.core.rule import StepRule
-from decentral.core.segment import Averaging
 from decentral.utils.counter_random import hash64, normal
 
 

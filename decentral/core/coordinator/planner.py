@@ -22,6 +22,9 @@ class Planner:
     A segment ends at a global average, a record, an evaluation, diagnostics or a checkpoint. It
     also ends at steps where the schedule, the norm test or `before_average` needs a measurement,
     and before workers leave or join.
+
+    Attributes:
+        next_batch: The index of each worker's next batch.
     """
 
     def __init__(self, plan: RunPlan, before_average: BeforeAverage, progress: StepCount):
@@ -32,7 +35,7 @@ class Planner:
         self._peak = self._schedule.peak  # of the learning rate, in planned steps
         self._schedule.observe(-1, math.nan, plan.initial_lr)
         self._loss = MeanLoss()  # since the last global average
-        self._drawn = 0  # batches drawn so far by each worker
+        self.next_batch = 0
         self._norm_test = copy.copy(plan.norm_test)
         self._records = plan.record_every, plan.pause_every
         self._pauses = [plan.pause_every]
@@ -52,11 +55,6 @@ class Planner:
         if self._norm_test is not None:
             return self._norm_test.batches
         return self._plan.accumulate
-
-    @property
-    def next_batch(self) -> int:
-        """The index of each worker's next batch."""
-        return self._drawn
 
     def evaluates(self, step: int) -> bool:
         """Return whether the averaged model is evaluated after `step` steps."""
@@ -122,7 +120,7 @@ class Planner:
         measured = None if test is None else test.next_watch(start) + 1
         stops = {record, self._next_pause(start), change, measured, average}
         stops.add(self._next_worker_evaluation(start))
-        segment = next_segment(self._plan.method, start, [s for s in stops if s and s > start])
+        segment = next_segment(plan.method, start, [s for s in stops if s and s > start])
         stop = segment.stop
         return replace(
             segment,
@@ -130,14 +128,14 @@ class Planner:
             before_average=stop == average,
             measures_noise=stop == measured,
             measures_drift=plan.measures_drift and self.diagnoses(stop),
-            batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),
+            batches=None if test is None else Batches(test.batches, start, self.next_batch),
             load=self.batches_per_step / plan.accumulate,
             plan=self._progress.plan,
         )
 
     def count(self, steps: int, loss: float) -> None:
         """Add `steps` finished steps. `loss` is their summed loss, averaged over workers."""
-        self._drawn += steps * self.batches_per_step
+        self.next_batch += steps * self.batches_per_step
         self._loss.add(loss, steps)
 
     def learn(self, segment: Segment, report: Report, workers: int, graph: Topology | None) -> None:
@@ -165,7 +163,7 @@ class Planner:
         return {
             "schedule": dict(self._schedule.state),
             "batches": self._norm_test.batches if self._norm_test is not None else None,
-            "drawn": self._drawn,
+            "drawn": self.next_batch,
             "averaged": asdict(self._loss),
         }
 
@@ -174,7 +172,7 @@ class Planner:
         self._schedule.state.update(state["schedule"])
         if self._norm_test is not None:
             self._norm_test.batches = state["batches"]
-        self._drawn = state["drawn"]
+        self.next_batch = state["drawn"]
         self._loss = MeanLoss(**state["averaged"])
 
 

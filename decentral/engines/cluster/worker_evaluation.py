@@ -22,8 +22,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted
 from decentral.inspection.snapshot import Snapshot
 from decentral.network.rendezvous.rendezvous import RendezvousClient
-from decentral.tasks import Data
-from decentral.tasks.data import samples_at, tensors_of
+from decentral.tasks.data import Data, samples_at, tensors_of
 from decentral.training.model.flat_model import FlatModel, local, queues_of
 from decentral.training.model.teachers import holding_teacher
 from decentral.utils.activity import note_activity

@@ -4,8 +4,7 @@ from decentral.config.defaults import with_options
 from decentral.config.scaling import has_scaled_lr
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.tasks import Task
-from decentral.tasks.task import loaders_of
+from decentral.tasks.task import Task, loaders_of
 
 
 def processes_of(config: Config) -> int:

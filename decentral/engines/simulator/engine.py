@@ -32,7 +32,7 @@ from decentral.engines.checkpoints.state_files import (
     start_writing,
     state_bytes,
 )
-from decentral.engines.engine import STOP_DELAY_S, RunEngine
+from decentral.engines.engine import STOP_DELAY_S, EvaluationResult, RunEngine
 from decentral.engines.evaluation.averaged_model import (
     averaged_buffers,
     averaged_metrics,
@@ -216,9 +216,7 @@ class Simulator(RunEngine):
         self._members = tuple(members)
         self.replica = self._replicas(self._gradient.modules)
 
-    def evaluate(
-        self, grace_s: float = math.inf
-    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(self, grace_s: float = math.inf) -> EvaluationResult:
         check_stop = self._stop_check(grace_s)
         return self._averaged_metrics(check_stop), self._own_metrics(check_stop)
 

@@ -18,9 +18,8 @@ from decentral.engines.simulator.collated_batches import stacked_tensors, with_t
 from decentral.engines.simulator.fast.own_draws import OwnDraws
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.engines.simulator.pass_sizes import storage_bytes
-from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch
-from decentral.tasks.task import using_variables
+from decentral.tasks.task import Task, using_variables
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import lower_precision
 from decentral.training.model.module_pass import PassResults, loss_and_parts

@@ -36,10 +36,9 @@ from decentral.engines.simulator.pass_sizes import has_convolutions
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
 from decentral.inspection.snapshot import Snapshot
-from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.batches.nests import cloned
-from decentral.tasks.task import shown_path
+from decentral.tasks.task import Task, shown_path
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors

@@ -8,8 +8,7 @@ from torch.utils.hooks import RemovableHandle
 
 from decentral.engines.simulator.fast.background_passes import MAX_THREADS, BackgroundPasses
 from decentral.inspection.snapshot import Snapshot
-from decentral.tasks import Task
-from decentral.tasks.task import Metric
+from decentral.tasks.task import Metric, Task
 from decentral.tasks.user_objects import VARIABLES
 from decentral.training.model.changed_tensors import (
     ChangedTensors,

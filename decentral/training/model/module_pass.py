@@ -8,10 +8,9 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.tasks import Task
 from decentral.tasks.metrics import loss_parts, trained_loss
 from decentral.tasks.target_counts import loss_and_count
-from decentral.tasks.task import using_variables
+from decentral.tasks.task import Task, using_variables
 from decentral.training.model.buffer_caches import BufferCaches
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import lower_precision

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from decentral.core.comm import is_finite
-from decentral.core.segment import Averaging, Segment
+from decentral.core.comm import Averaging, is_finite
+from decentral.core.segment import Segment
 from decentral.core.synchronous import SynchronousReplica
 from decentral.training.model.flat_model import copy_tensors, local
 from decentral.wrapper.core.model import UserModel

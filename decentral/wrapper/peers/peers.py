@@ -15,11 +15,11 @@ from torch import Tensor
 from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.core.adapt_then_combine import AdaptThenCombine
-from decentral.core.comm import all_finite
+from decentral.core.comm import Averaging, all_finite
 from decentral.core.measurements import squared_distance
 from decentral.core.method import adapt_to_consensus, next_segment
 from decentral.core.pace import trains
-from decentral.core.segment import Averaging, Segment
+from decentral.core.segment import Segment
 from decentral.core.synchronous import SynchronousReplica
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
