@@ -154,7 +154,7 @@ def _batch_notes(experiment: Experiment, size: int, larger: int) -> tuple[str, .
     """Return a note that the loss is evaluated in batches of `size` instead of `larger`."""
     # The size of the largest evaluated set.
     samples = max(largest_held_out(experiment), len(experiment.evaluation_data.train_samples))
-    if (larger := min(larger, samples)) == min(size, samples):
+    if min(larger, samples) == min(size, samples):
         return ()
     return (
         "the loss depends on its batch or on random numbers, so it is evaluated as a mean over"

@@ -180,9 +180,10 @@ def drops_last(experiment: Experiment, size: int) -> bool:
     if task.test_collate is not None and len(own):
         sets.append((train, own, size))
     for data, samples, count in sets:
-        if error := _error(data, samples, count % size or size):
+        last = count % size or size
+        if error := _error(data, samples, last):
             raise UserError(
-                f"an evaluation has a batch of {count % size or size} samples, on which the"
+                f"an evaluation has a batch of {last} samples, on which the"
                 f" collator fails: {error}. Give the Task a `test_collate` for any number of test"
                 " and training samples",
                 "task.name",

@@ -6,6 +6,7 @@ only on (seed, step), and the computation uses a copy of the model, in float32 o
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -97,10 +98,7 @@ class Diagnostics:
                 norms = gradient_norms(gradients)._asdict()
                 metrics |= {f"gradient_square_{name}": value for name, value in norms.items()}
             objective = Objective(self._model, self._task, buffers, self._sample)
-
-            def product(v: Tensor) -> Tensor:
-                return objective.hessian_product(x, v)
-
+            product = partial(objective.hessian_product, x)
             if config.sharpness is not None:
                 start = normal(hash64(_START, self._seed, step), len(x), x.dtype).to(device)
                 metrics["sharpness"] = top_eigenvalue(product, start, config.sharpness.tolerance)

@@ -1,13 +1,13 @@
 """Finds out how the values of batches combine, for the metrics whose outputs are not gathered."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 import torch
 from torch import Tensor
 
-from decentral.engines.evaluation.batch_size import rounding
+from decentral.engines.evaluation.batch_size import depends_on_batch, rounding
 from decentral.engines.evaluation.means import MEANS, PLAIN, Mean, find_mean, means_of, varied
 from decentral.engines.evaluation.metric_trial import MetricTrial
 from decentral.engines.evaluation.outputs import (
@@ -42,7 +42,7 @@ class MeanTrial:
         self._plan = plan
         self.warnings: list[str] = []
 
-    def find_means(self, samples: Tensor, has_batch_loss: Callable[[], bool]) -> dict[str, Mean]:
+    def find_means(self, samples: Tensor) -> dict[str, Mean]:
         """Return the plan's `means`, by trying each value that is not gathered on `samples`.
 
         Raises:
@@ -62,7 +62,7 @@ class MeanTrial:
                 reason = "its targets have no row for each sample"
             else:  # a function of a batch is averaged, unless it is a perplexity or an RMSE
                 keys = [*filter(POWER_MEAN.search, keys)]
-                if not keys or self._trial.is_in_batch or has_batch_loss():
+                if not keys or self._trial.is_in_batch or self._loss_depends_on_batch():
                     continue
                 found = self._means_of_batches(name, samples)
             for key in keys:
@@ -77,6 +77,12 @@ class MeanTrial:
                         " the value of the whole set, pass `evaluate` to the Task"
                     )
         return means
+
+    def _loss_depends_on_batch(self) -> bool:
+        other = max(1, self._trial.batch_size // 2)
+        with suppress(Exception):  # the loss takes only some sizes
+            return depends_on_batch(self._trial.experiment, self._plan, self._model, other)
+        return False
 
     def _refuse(self, error: NoMean) -> None:
         """Raise `error`, unless the run is resumed: an earlier release may have begun it."""
@@ -105,9 +111,7 @@ class MeanTrial:
     @torch.no_grad()
     def _means_of_outputs(self, name: str, samples: Tensor) -> Mapping[str, Mean | None]:
         """Return `means_of` the metric `name` on varied outputs, or nothing if that fails."""
-        if self._plan.lists or not [
-            *tensors_in(self._trial.output)
-        ]:  # such as a torch distribution
+        if self._plan.lists or not tensors_in(self._trial.output):  # such as a torch distribution
             return self._means_of_batches(name, samples)
         alignment, size = self._plan.alignment, len(samples)
         if (
@@ -163,7 +167,7 @@ class MeanTrial:
         names = [*dict.fromkeys(["loss", name])]
         seed_generators(0)
         batch = self._model.cast(fetch(self._trial.data, samples))
-        task = with_cpu_metrics(self._task, self._plan.on_cpu) if self._plan.on_cpu else self._task
+        task = with_cpu_metrics(self._task, self._plan.on_cpu)
         with torch.set_grad_enabled(self._plan.needs_grad):
             result = task.evaluate_batch(
                 self._model.module,

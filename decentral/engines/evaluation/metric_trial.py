@@ -64,6 +64,7 @@ class MetricTrial:
     """Finds out how each metric can be computed, from one batch of `samples` of `data`.
 
     Attributes:
+        batch_size: The configured batch size of an evaluation, or else that of training.
         averaged: Maps each metric that is by nature a mean over batches to the reason.
         is_in_batch: Whether a metric needs outputs that grow with the batch, as in-batch scores do.
         too_large: The functions that need outputs that cannot be gathered.
@@ -74,8 +75,11 @@ class MetricTrial:
         notes: Messages that require no action.
     """
 
-    def __init__(self, experiment: Experiment, model: FlatModel, data: Data, samples: Tensor):
+    def __init__(
+        self, experiment: Experiment, model: FlatModel, data: Data, samples: Tensor, batch_size: int
+    ):
         self.experiment = experiment
+        self.batch_size = batch_size
         self.model = model
         self._task = experiment.task
         self._module = model.module
@@ -107,12 +111,11 @@ class MetricTrial:
         self._head = 0
         self._scores_positions = False
         self._has_doubtful_accuracy = False
-        self._warnings: list[str] = []
 
-    def plan(self, batch_size: int) -> EvaluationPlan:
+    def plan(self) -> EvaluationPlan:
         """Return the plan for the metrics that have been tried."""
         return EvaluationPlan(
-            batch_size,
+            self.batch_size,
             limits_memory=True,
             needs_grad=self._needs_grad,
             loss_trains=self._loss_trains,
@@ -131,7 +134,12 @@ class MetricTrial:
 
     def warnings(self) -> Iterator[str]:
         """Yield warnings about results that may use the wrong scores or targets."""
-        yield from self._warnings
+        if self._has_doubtful_accuracy:
+            yield (
+                "the accuracy may be wrong, because the loss does not show that the largest output"
+                " is the predicted class. Comparisons rank by the loss instead; to confirm or"
+                " correct the accuracy, pass your own `accuracy` to the Task"
+            )
         task, alignment = self._task, self._alignment
         for name in (name for name in self._metrics if name not in task.take_model):
             metric = task.all_metrics[name]
@@ -139,7 +147,13 @@ class MetricTrial:
                 continue
             if metric is top1:
                 is_unclear = not (self.uses_compared_scores or self._has_doubtful_accuracy)
-                yield from self._accuracy_warnings()
+                calls = self.compared
+                is_partial = len(calls) == 1 and calls[0].target.numel() < self._target.numel()
+                if is_partial and self._is_sequence and alignment is None:
+                    yield (
+                        "the accuracy counts only the positions that the loss's cross entropy gets;"
+                        " to count all positions, pass your own `accuracy` to the Task"
+                    )
             else:
                 is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)
                 if alignment is not None and alignment.shift and not gets_aligned(metric):
@@ -152,16 +166,6 @@ class MetricTrial:
                     f"the metric {name} gets the unchanged targets, but the loss may shift or"
                     " change them; if so, pass your own function for that metric"
                 )
-
-    def _accuracy_warnings(self) -> Iterator[str]:
-        """Yield a warning if the default accuracy leaves out some of the positions."""
-        calls = self.compared
-        is_partial = len(calls) == 1 and calls[0].target.numel() < self._target.numel()
-        if is_partial and self._is_sequence and self._alignment is None:
-            yield (
-                "the accuracy counts only the positions that the loss's cross entropy gets; to"
-                " count all positions, pass your own `accuracy` to the Task"
-            )
 
     @property
     def _has_heads(self) -> bool:
@@ -176,19 +180,6 @@ class MetricTrial:
         """Whether the default accuracy pairs scores and targets as a cross entropy has done."""
         is_known = self._alignment is not None or len(self.compared) == 1 or self._has_heads
         return is_known and self._target.ndim > 1
-
-    def _check_accuracy(self) -> None:
-        """Mark the default accuracy as doubtful, and warn, unless the loss confirms it."""
-        if self.uses_compared_scores or are_class_scores(
-            self._task, self._module, self.batch, self.output, self.compared
-        ):
-            return
-        self._has_doubtful_accuracy = True
-        self._warnings.append(
-            "the accuracy may be wrong, because the loss does not show that the largest output is"
-            " the predicted class. Comparisons rank by the loss instead; to confirm or correct the"
-            " accuracy, pass your own `accuracy` to the Task"
-        )
 
     def _main_head(self) -> int:
         """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
@@ -332,7 +323,10 @@ class MetricTrial:
                 self._evaluate(["loss", name])
             except NoAccuracy:
                 return
-            self._check_accuracy()
+            if not self.uses_compared_scores:
+                self._has_doubtful_accuracy = not are_class_scores(
+                    task, self._module, self.batch, self.output, self.compared
+                )
             if self._has_heads:
                 heads = len(self.compared)
                 self.notes.append(
@@ -388,8 +382,7 @@ class MetricTrial:
         data, samples = max(
             self.experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
         )
-        chosen = self.experiment.evaluation_data.batch_size
-        count = math.ceil(len(samples) / (chosen or self.experiment.config.task.batch_size))
+        count = math.ceil(len(samples) / self.batch_size)
         predictions = []
         for number, part in enumerate(random_parts(len(samples), count), 1):
             batch = self.model.cast(fetch(data, samples[part]))

@@ -77,21 +77,24 @@ def optimality_of(experiment: Experiment) -> Optimality | None:
             f" so the run records no {GAP}"
         )
         return None
-    for warning in _objective_mismatches(experiment):
+    for warning in _objective_mismatches(experiment, size):
         warn(warning)
     return Optimality(experiment, optimum)
 
 
-def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
-    """Yield a warning for each setting that keeps the run from converging to the optimum."""
+def _objective_mismatches(experiment: Experiment, size: int) -> Iterator[str]:
+    """Yield a warning for each setting that keeps the run from converging to the optimum.
+
+    `size` is the number of trained parameters.
+    """
     config = experiment.config
     sizes = [len(shard) for shard in experiment.data.shards]
-    if max(sizes) > min(sizes) + 1 and config.weighting == "equal":
+    is_unbalanced = max(sizes) > min(sizes) + 1
+    if is_unbalanced and config.weighting == "equal":
         yield (
             f"workers have {min(sizes)} to {max(sizes)} samples, but equal weights, so no"
             f" method brings the {GAP} of the pooled samples to 0; see weighting=samples"
         )
-    size = sum(part.numel() for part in trained_parts(experiment.task.model).values())
     # Build the optimizer to see its defaults: AdamW and Muon apply weight decay by default.
     groups = experiment.make_optimizer([torch.zeros(size)]).param_groups
     if decay := max(group.get("weight_decay", 0) for group in groups):
@@ -114,7 +117,7 @@ def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
         ),
         (config.pace == "by_speed", "pace=by_speed gives slow workers fewer steps"),
         (
-            is_drawn_by_size and max(sizes) > min(sizes) + 1,
+            is_drawn_by_size and is_unbalanced,
             "participation normalizes the weights among the drawn workers",
         ),
     ):

@@ -137,6 +137,8 @@ def on_cpu(nest: Any) -> Any:
 
 def with_cpu_metrics(task: Task, names: Sequence[str]) -> Task:
     """Return a task whose metric functions `names` get their arguments on the CPU."""
+    if not names:
+        return task
 
     def score(name: str, output: Any, target: Any) -> Any:
         result = task.score(name, *on_cpu((output, target)))

@@ -6,7 +6,6 @@ how batches are averaged.
 
 import math
 import warnings
-from contextlib import suppress
 from dataclasses import replace
 
 from torch import Tensor
@@ -15,7 +14,6 @@ from decentral.core.averaging.checksums import digest
 from decentral.engines.evaluation.batch_size import (
     LargestTensor,
     blaming,
-    depends_on_batch,
     largest_held_out,
     rounding,
     spread_samples,
@@ -33,7 +31,6 @@ from decentral.engines.evaluation.collate_checks import (
     has_random_samples,
 )
 from decentral.engines.evaluation.mean_trial import MeanTrial
-from decentral.engines.evaluation.means import Mean
 from decentral.engines.evaluation.metric_trial import MetricTrial, RefusingOriginals
 from decentral.engines.evaluation.queues import find_queues
 from decentral.engines.evaluation.scoring import (
@@ -90,10 +87,11 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         several = spread_samples(experiment, MIN_TRIAL_SAMPLES)[1]
     plan = _with_batches(trial, plan, several, sample_bytes)
     notes = [*plan.notes, *trial.notes]
-    mean_warnings = []
+    means = MeanTrial(trial, plan)
     if largest_held_out(experiment) > plan.batch_size:
-        means, mean_warnings = _find_means(trial, plan, several, size)
-        plan = replace(plan, means=means)
+        few = several[:: math.ceil(len(several) / MAX_TRIAL_SAMPLES)]
+        with single_process():
+            plan = replace(plan, means=means.find_means(few))
         notes += [
             f"the metric {name} is averaged over batches of {plan.batch_size} samples"
             f" (record.batch_size), because {reason}; for the value of the whole set, pass"
@@ -110,7 +108,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         notes.append("the validation samples are augmented, in the same way in each evaluation")
     check_unaugmented(experiment)
     check_keeps_samples(experiment.task, data, samples, config.task.batch_size)
-    found = *plan.warnings, *trial.warnings(), *mean_warnings
+    found = *plan.warnings, *trial.warnings(), *means.warnings
     return replace(plan, warnings=found, notes=tuple(notes))
 
 
@@ -129,7 +127,7 @@ def _try_metrics(
     values = ChangedValues(model.module, None)
     with blaming(f"{config.task.name} fails on a batch of its evaluation"):
         seed_generators(0)
-        trial = MetricTrial(experiment, model, data, samples)
+        trial = MetricTrial(experiment, model, data, samples, size)
         with LargestTensor(model, trial.batch) as largest:
             loss = trial.try_loss(not (config.diagnostics and config.diagnostics.of_the_model))
     for name in task.all_metrics if count else ():
@@ -146,7 +144,7 @@ def _try_metrics(
     has_new_state = now.keys() != untrained.keys() and trial.loss_of(samples).value != loss
     needs_copies = changes_buffers or _has_changed_parameters(model, task)
     changes_state = needs_copies or changes_untrained or has_new_state or counts_passes
-    plan = replace(trial.plan(size), changes_state=changes_state, needs_copies=needs_copies)
+    plan = replace(trial.plan(), changes_state=changes_state, needs_copies=needs_copies)
     check_distinct(plan.names)
     if config.ema is not None and (taken := {name + EMA for name in plan.names} & {*plan.names}):
         raise UserError(f"records {min(taken)}, but the task has such a metric; rename that", "ema")
@@ -171,22 +169,6 @@ def _with_batches(
         may_resize = not plan.notes  # a note says that the loss depends on its batch
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     return with_last_batches(plan, loss_of, experiment, may_resize)
-
-
-def _find_means(
-    trial: MetricTrial, plan: EvaluationPlan, samples: Tensor, size: int
-) -> tuple[dict[str, Mean], list[str]]:
-    """Return the plan's `means`, and warnings. `size` is that of the first batch that was tried."""
-
-    def has_batch_loss() -> bool:
-        with suppress(Exception):  # the loss takes only some sizes
-            return depends_on_batch(trial.experiment, plan, trial.model, max(1, size // 2))
-        return False
-
-    few = samples[:: math.ceil(len(samples) / MAX_TRIAL_SAMPLES)]
-    means = MeanTrial(trial, plan)
-    with single_process():
-        return means.find_means(few, has_batch_loss), means.warnings
 
 
 def _counts_passes(model: FlatModel, trial: MetricTrial) -> bool:

@@ -111,7 +111,7 @@ class Scoring:
     ):
         self.first_seed = 0  # of the random numbers of batch 0; each further batch has the next
         self._before_batch = before_batch
-        self._task = with_cpu_metrics(task, plan.on_cpu) if plan.on_cpu else task
+        self._task = with_cpu_metrics(task, plan.on_cpu)
         self._plan = plan if with_metrics else replace(plan, entries={})
         self._data = data
         self._samples = samples
@@ -149,6 +149,7 @@ class Scoring:
         self, model: FlatModel, x: Tensor, buffers: Tensor, samples: Tensor, batches: range
     ) -> Scores:
         """Run the models `x` [m, D] and `buffers` [m, B] on some `batches` of `samples`."""
+        plan = self._plan
         states = {name: fresh(self._task.all_metrics[name], model.device) for name in self._objects}
         predictions: list[Prediction] = []
         errors: dict[str, str] = {}
@@ -162,26 +163,27 @@ class Scoring:
             with torch.no_grad():
                 for name in [*states]:
                     try:
-                        update(states[name], output, target, self._plan.alignment)
+                        update(states[name], output, target, plan.alignment)
                     except Exception as error:
                         _note_failure(errors, name, error)
                         del states[name]
             if self._gathered:
-                layout = self._plan.kept, self._plan.lists
                 is_loss = self._task.loss is model_loss
-                predictions.append(prediction_of(output, target, *layout, float(weight), is_loss))
+                predictions.append(
+                    prediction_of(output, target, plan.kept, plan.lists, float(weight), is_loss)
+                )
 
         evaluate = partial(
             self._task.evaluate_batch,
             names=self._averaged,
             on_output=None if self._averaged == self.names else collect,
-            loss_trains=self._plan.loss_trains,
-            alignment=self._plan.alignment,
-            entries=self._plan.entries,
-            head=self._plan.head,
-            follows_count=self._plan.follows_count,
+            loss_trains=plan.loss_trains,
+            alignment=plan.alignment,
+            entries=plan.entries,
+            head=plan.head,
+            follows_count=plan.follows_count,
         )
-        names, averaged = map(self._plan.expanded, (self.names, self._averaged))
+        names, averaged = map(plan.expanded, (self.names, self._averaged))
         is_shared = samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
 
@@ -200,7 +202,7 @@ class Scoring:
                 seed_generators(seed, model.device)  # a collator may mask at random
                 batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))
             seed_generators(seed, model.device)  # a loss may draw random numbers
-            return batch, None if self._plan.counts_rows else indices.shape[-1]
+            return batch, None if plan.counts_rows else indices.shape[-1]
 
         def evaluate_batch(number: int) -> Tensor:
             at_once = max(1, capacity // (self._starts[number + 1] - self._starts[number]))
@@ -220,13 +222,14 @@ class Scoring:
         variables = own_functions(model.module).get(VARIABLES)
         loss = self._task.loss_for(model.module)
         with restoring(loss=loss, variables=variables), evaluating(model.module):
-            if self._plan.changes_state:
+            if plan.changes_state:
                 values = self._pass(model, evaluate_all, x, buffers, (), True, skip_metric)
             else:
                 values = torch.stack([evaluate_batch(number) for number in batches])
         states = {name: to_cpu(state) for name, state in states.items()}
-        means, gathered = self._plan.means, self._gathered
-        return Scores(names, averaged, means, gathered, values.cpu(), predictions, states, errors)
+        return Scores(
+            names, averaged, plan.means, self._gathered, values.cpu(), predictions, states, errors
+        )
 
     def _pass(
         self,
@@ -343,7 +346,7 @@ def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:
     return {name: failed if math.isnan(value) else value for name, value in values.items()}
 
 
-def fresh(metric: Any, device: str = "cpu") -> Any:
+def fresh(metric: Any, device: str) -> Any:
     """Return a copy of a metric object on `device`, without any accumulated state."""
     copied = copy.deepcopy(metric)
     if isinstance(metric, Module):

@@ -6,7 +6,6 @@ collective in a loss or a metric would then wait forever, or count samples twice
 has no default group, so it gets one if the user's code fails without.
 """
 
-import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ import torch.distributed.nn.functional  # noqa: F401
 
 from decentral.config.schema import Config
 from decentral.network.tcp.sockets import LOCAL, interface_of
+from decentral.utils.environment import with_variables
 
 _GROUPS_OF_ONE: WeakKeyDictionary[dist.ProcessGroup, Any] = WeakKeyDictionary()  # by default group
 
@@ -58,24 +58,13 @@ def retry_in_group[T](function: Callable[[], T], config: Config) -> T:
     except Exception:
         if config.engine != "ray" or dist.is_initialized():
             raise
-    with _default_group_of_one():
-        return function()
-
-
-@contextmanager
-def _default_group_of_one() -> Iterator[None]:
-    """Initialize a temporary default process group, which no other machine can reach."""
     excepthook = sys.excepthook  # torch replaces it, to prefix each traceback with the rank
-    interface = os.environ.get("GLOO_SOCKET_IFNAME")
-    os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL)
     try:
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        with with_variables({"GLOO_SOCKET_IFNAME": interface_of(LOCAL)}):  # for this machine only
+            dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     finally:
         sys.excepthook = excepthook
-        del os.environ["GLOO_SOCKET_IFNAME"]
-        if interface is not None:
-            os.environ["GLOO_SOCKET_IFNAME"] = interface
     try:
-        yield
+        return function()
     finally:
         dist.destroy_process_group()
