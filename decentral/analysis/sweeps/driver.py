@@ -28,6 +28,7 @@ from decentral.analysis.results.stored_sweep import (
 )
 from decentral.analysis.results.sweep_config import (
     NO_TEST_METRIC,
+    UNDECIDED,
     VALIDATION,
     CompareConfig,
     PickConfig,
@@ -36,7 +37,7 @@ from decentral.analysis.results.worth import worths_of
 from decentral.analysis.sweeps import task_versions
 from decentral.analysis.sweeps.comparison import Comparison, results_of
 from decentral.analysis.sweeps.evaluation_batch import batch_size_of
-from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
+from decentral.analysis.sweeps.finalists import finalists_of, with_seeds_for
 from decentral.analysis.sweeps.job import Job, run_jobs
 from decentral.analysis.sweeps.observer import Observer, Recording, was_interrupted
 from decentral.analysis.sweeps.pick import pick
@@ -181,7 +182,7 @@ def conduct(sweep: Sweep, observer: Observer, resume: bool = False) -> Compariso
 def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
     """Raise UserError unless the sweep may keep its finished runs, and can compare its new ones."""
     directory = sweep.directory
-    run_dirs, outdated, _ = find(sweep, directory)
+    run_dirs, outdated, _ = find(sweep)
     with muted():  # a damaged file is replaced
         stored = read_stored_sweep(directory)
     before = stored.compare
@@ -221,7 +222,7 @@ def _files_of(jobs: Sequence[Job]) -> str:
 def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison | None:
     """Run the sweep. If it `may_repeat`, return None instead of results of an outdated file."""
     directory = sweep.directory
-    run_dirs, outdated, earlier = find(sweep, directory)
+    run_dirs, outdated, earlier = find(sweep)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     waiting = {identity for identity, path in run_dirs.items() if not has_finished(path)}
     unfinished = [point for point in first_round if point.identity in waiting]
@@ -262,10 +263,13 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
         observer = Recording(observer, directory)
         current = replace(sweep, points=first_round)
         _run_unfinished(current, run_dirs, observer, tasks)
-        if sweep.compare.finalists is not None:
+        if (finalists := sweep.compare.finalists) is not None:
+            # As in the sweep's last answer, finished additional seeds can decide a row.
+            if finalists.best == UNDECIDED:
+                current = with_seeds_for(sweep, (), run_dirs)
             with muted():  # the final results repeat these warnings
-                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs)
-            current = with_finalists(sweep, so_far, run_dirs)
+                so_far = _collect(current, run_dirs)
+            current = with_seeds_for(sweep, finalists_of(so_far, finalists.best), run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in (*outdated, *earlier):
             if has_finished(run_dirs[job.point.identity]):
@@ -283,14 +287,6 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
         write_winners(comparison.sweep, comparison.results, comparison.point_of)
         return comparison
-
-
-def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
-    """Give `jobs` the defaults of the release that began the sweep in `directory`."""
-    release = first_release(directory)
-    configs = [with_first_defaults(job.point.config, release) for job in jobs]
-    points = [replace(job.point, config=each) for job, each in zip(jobs, configs, strict=True)]
-    return [job._replace(point=point) for job, point in zip(jobs, points, strict=True)]
 
 
 def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
@@ -311,24 +307,27 @@ def _run_unfinished(
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]
-    jobs = [job for job in _jobs(points, run_dirs) if not has_finished(job.directory)]
-    if not jobs:
+    points = [point for point in points if not has_finished(run_dirs[point.identity])]
+    if not points:
         return
     # Seed by seed, so that an interrupted sweep already has a result for each method.
-    jobs.sort(key=lambda job: sweep.compare.all_seeds.index(job.point.config.seed))
-    jobs = [job._replace(resumes=_can_resume(job)) for job in jobs]
-    jobs = _with_first_defaults(jobs, sweep.directory)  # while their earlier runs are in place
-    for job in jobs:
-        require_secrets(job.point.config)  # of a finalist
-        if not job.resumes:
-            set_aside(job.directory)
-            run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
-    jobs = [job._replace(directory=run_dirs[job.point.identity]) for job in jobs]
-    for job in jobs:
-        if (key := task_key(job.point.config)) not in tasks:  # a finalist of an earlier command
+    points.sort(key=lambda point: sweep.compare.all_seeds.index(point.config.seed))
+    resumable = {job.point.identity for job in _jobs(points, run_dirs) if _can_resume(job)}
+    release = first_release(sweep.directory)  # while the earlier runs are in place
+    points = [replace(point, config=with_first_defaults(point.config, release)) for point in points]
+    for point in points:
+        require_secrets(point.config)  # of a finalist
+        if point.identity not in resumable:
+            directory = run_dirs[point.identity]
+            set_aside(directory)
+            run_dirs[point.identity] = directory.with_name(point.name)
+    jobs = []
+    for point in points:
+        if (key := task_key(point.config)) not in tasks:  # a finalist of an earlier command
             with muted():
-                tasks[key] = driver_task(build(job.point.config, check=False))
-    jobs = [job._replace(driver_task=tasks[task_key(job.point.config)]) for job in jobs]
+                tasks[key] = driver_task(build(point.config, check=False))
+        resumes = point.identity in resumable
+        jobs.append(Job(point, run_dirs[point.identity], resumes=resumes, driver_task=tasks[key]))
     if resumed := sum(job.resumes for job in jobs):
         say(f"{resumed} interrupted runs continue from their checkpoints")
     done = len(sweep.points) - len(jobs)

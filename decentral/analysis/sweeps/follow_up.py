@@ -58,8 +58,7 @@ def race_advice(sweep: Sweep, results: Results, figures: bool) -> Iterator[str]:
     overrides = [f"compare.budget.seconds={seconds}"]
     for key in "steps", "epochs":
         if key in sweep.compare.grid:  # the budget decides the length
-            overrides += [f"compare.grid.{key}=null"]
-            overrides += [f"steps={sweep.points[0].config.steps}"]
+            overrides += [f"compare.grid.{key}=null", f"steps={sweep.points[0].config.steps}"]
     out = beside(sweep.directory, f"race-{seconds}s")
     one_seed = {"compare.seeds": 1, "compare.finalists": None}  # the others are as valid
     try:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decentral.records.run_directory import open_file, read_summary, write_atomically
+from decentral.records.run_directory import read_json, read_summary, write_atomically
 
 if TYPE_CHECKING:  # `decentral watch` imports no torch
     from decentral.analysis.sweeps.spec import Point
@@ -67,11 +67,8 @@ def was_interrupted(directory: Path, names: Iterable[str]) -> bool:
 
     `names` are its `StoredSweep.points`, which are empty until it has ended once.
     """
-    with (
-        suppress(OSError, ValueError, KeyError, TypeError),
-        open_file(directory / PROGRESS) as file,
-    ):
-        progress = json.loads(file.read())
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        progress = read_json(directory / PROGRESS)
         if progress["done"] + progress["failed"] < progress["points"]:
             return True
     runs = [directory / "points" / name for name in names]

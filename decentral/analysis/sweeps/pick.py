@@ -75,16 +75,17 @@ def pick(points: Sequence[Point], compare: CompareConfig, runs: Mapping[str, Run
         ranked = rank(groups, complete, column, None if can_average else NEVER_AVERAGED)
         for best in ranked[:1]:
             members = tuple(candidates[best])
-            values = {key: members[0].values.get(key) for key in chosen.keys}
-            tried = {key: [each[0].values.get(key) for each in candidates] for key in chosen.keys}
-            at_edge = tuple(key for key in chosen.keys if _is_at_edge(values[key], tried[key]))
+            tried = [{key: each[0].values.get(key) for key in chosen.keys} for each in candidates]
+            at_edge = tuple(
+                key for key in chosen.keys if _is_at_edge(tried[best][key], [v[key] for v in tried])
+            )
             (score,) = comparable_means([scores[best]])
             tied = tuple(
-                {key: tried[key][row] for key in chosen.keys}
+                tried[row]
                 for row in ranked[1:]
                 if comparable_means([scores[row]]) == comparable_means([scores[best]])
             )
-            picked.append(Picked(members[0].method, values, score, members, at_edge, tied))
+            picked.append(Picked(members[0].method, tried[best], score, members, at_edge, tied))
     return picked
 
 

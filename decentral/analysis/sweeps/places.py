@@ -78,8 +78,8 @@ def _moving_aside(runs: Sequence[Path]) -> str:
     return f"mkdir -p {target} && mv {sources} {target}"
 
 
-def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
-    """Assign a directory to each run of a sweep, reusing the existing ones in `directory`.
+def find(sweep: Sweep) -> tuple[dict[str, Path], list[Job], list[Job]]:
+    """Assign a directory to each run of a sweep, reusing the existing ones in its directory.
 
     Returns:
         The run directories by `Point.identity` (the hash of a run's config); the existing runs
@@ -87,9 +87,10 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
         an earlier release derived another config from the same sweep.
 
     Raises:
-        UserError: If `directory` cannot be used for this sweep, for example because it holds runs
-            of a different sweep.
+        UserError: If that directory cannot be used for this sweep, for example because it holds
+            runs of a different sweep.
     """
+    directory = sweep.directory
     folder = directory / "points"
     problem = None
     if not directory.is_dir() and directory.exists():
@@ -111,7 +112,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
             matched[point.identity] = unmatched.pop(by_paths)
     outdated = _match_changed_files(sweep.points, unmatched, matched)
     outdated += _match_unused_topology(sweep.points, unmatched, matched)
-    earlier = _match_as_written(sweep, directory, unmatched)
+    earlier = _match_as_written(sweep, unmatched)
     for path in unmatched.values():
         changes = differences(path, sweep.points)
         raise OtherSweepError(
@@ -124,7 +125,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
     return places, outdated, earlier
 
 
-def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path]) -> list[Job]:
+def _match_as_written(sweep: Sweep, unmatched: dict[str, Path]) -> list[Job]:
     """Pop the `unmatched` runs that the user has described as now, according to compare.yaml."""
 
     def settings(raw: Any, method: str) -> Any:
@@ -136,7 +137,7 @@ def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path])
     jobs, now = [], yaml.safe_load(sweep.dump())
     for identity, path in list(unmatched.items()):
         with suppress(UserError, LookupError, TypeError, AttributeError):  # a file is damaged
-            before, _ = open_config(directory / "compare.yaml")
+            before, _ = open_config(sweep.directory / "compare.yaml")
             config, rest = _read_stored_point(path, sweep.points)
             if data_files.paths(config) and identity != identify(config, data_files.content, *rest):
                 continue

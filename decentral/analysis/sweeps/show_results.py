@@ -67,13 +67,14 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
     columns.append(("seeds", lambda group: str(len(group.finished))))
     if compare.budget is not None:
         columns.append(("steps", lambda g: f"{np.mean([run.steps for run in g.shown]):,.0f}"))
-    prefix = BEST if results.main.name.startswith(BEST) else ""
+    main = results.main.name
+    prefix = BEST if main.startswith(BEST) else ""
     # The other recorded metrics would mix different kinds of model in one row.
-    others = () if results.main.name.startswith(JUDGED) else METRICS
-    for name in dict.fromkeys([results.main.name, *(prefix + name for name in others)]):
+    others = () if main.startswith(JUDGED) else METRICS
+    for name in dict.fromkeys([main, *(prefix + name for name in others)]):
         if name in known:
             heading = title(recorded_name(known[name]), results.groups)
-            columns.append((heading, partial(_mean, known[name], name == results.main.name)))
+            columns.append((heading, partial(_mean, known[name], name == main)))
     if results.stages:
         stages = {results.groups[row].label: str(each) for row, each in results.stages.items()}
         columns.append(("transient stage", lambda group: stages.get(group.label, "")))

@@ -407,7 +407,8 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOption
     methods = compare.methods or [None]
     check_points(math.prod(map(len, [methods, *compare.grid.values(), compare.all_seeds])))
     cells = product(methods, product(*compare.grid.values()), compare.all_seeds)
-    of_file = cache(data_files.content), cache(describes_network)
+    content = cache(data_files.content)
+    needs_file = cache(describes_network)
     for method, values, seed in cells:
         method_keys = compare.methods[method] if method is not None else {}
         cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
@@ -423,7 +424,9 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOption
             if size is not None and config.task.batch_size in compare.grid[BATCH_SIZE]:
                 keys = _changes(keys, {BATCH_SIZE: size})
                 config = _load(raw, keys, compare)
-            point = replace(_point(config, method, compare, *of_file), cell=changes, keys=keys)
+            point = replace(
+                _point(config, method, compare, content, needs_file), cell=changes, keys=keys
+            )
             if size is not None:
                 point = replace(point, values={**point.values, BATCH_SIZE: size})
             _check_point_budget(point)
@@ -431,9 +434,9 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOption
             repeats = methods_with.setdefault(point.identity, {})
             if repeat := repeats.setdefault(point.method, len(repeats)):
                 point = replace(point, repeat=repeat)
-                point = replace(point, identity=point.identify(of_file[0]))
+                point = replace(point, identity=point.identify(content))
             if compare.one_machine:
-                reference_points = _one_machine_points(raw, cell, point.config, compare, *of_file)
+                reference_points = _one_machine_points(raw, cell, point.config, compare, content)
                 point = replace(point, reference=reference_points[0].reference)
                 references |= {other.identity: other for other in reference_points}
                 if points.get(point.identity, point).reference != point.reference:
@@ -553,7 +556,6 @@ def _one_machine_points(
     compared: Config,
     compare: CompareConfig,
     content: Callable[[str], str],
-    describes_network: Callable[[str], bool],
 ) -> list[Point]:
     """Build the one-machine reference runs for one grid cell, one run per training length.
 
@@ -563,7 +565,6 @@ def _one_machine_points(
         compared: The config of the multi-worker run. It determines the training lengths.
         compare: The sweep's settings.
         content: Returns the content hash of a file.
-        describes_network: Returns whether the simulated clock would read a given graph file.
     """
     keys = configs.override(raw, with_step_time(raw, cell, {}))
     if lookup(keys, "network.compute_ms") is None:
