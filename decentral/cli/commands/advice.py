@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
+Seconds = Annotated[float, Option(min=1, help="Approximate time for measuring all links.")]
+
 
 @app.command(epilog="Example: decentral topology random_regular degree=3 -n 16 --period 8")
 def topology(
@@ -106,7 +108,7 @@ def measure(
         Argument(metavar="CONFIG [KEY=VALUE ...]", help="A YAML file, followed by overrides."),
     ],
     out: Annotated[Path, Option(callback=expanded, help="Graph file to write (.gml).")],
-    seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 60,
+    seconds: Seconds = 60,
     used: Annotated[
         bool, Option("--used", help="Write only the links that the config's topology uses.")
     ] = False,
@@ -136,7 +138,7 @@ def doctor(
         ),
     ] = None,
     address: Annotated[str | None, Option(help="Address of the cluster, or auto.")] = None,
-    seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 20,
+    seconds: Seconds = 20,
     timeout: Annotated[
         float, Option(min=1, help="Seconds to wait for a node, or for a check of --gpus.")
     ] = 60,

@@ -1,5 +1,6 @@
 """The `plan` command, which ranks methods for a network. It is implemented in tools/plan."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -10,12 +11,15 @@ from decentral.cli.commands.shared import (
     errors,
     expanded,
     find_user_code,
+    given_options,
     print_result,
     print_to_stderr,
 )
 
 COMMAND_ONLY_OPTIONS = "words", "measure_config", "top", "as_json"  # not fields of `PlanOptions`
-OVERLAP, HOSTS, SEARCH = "Overlap", "Language models", "Search"  # the panels of --help
+OVERLAP = "Overlap"  # a panel of --help
+HostsOption = partial(Option, rich_help_panel="Language models")
+SearchOption = partial(Option, rich_help_panel="Search")
 
 
 def plan(
@@ -89,57 +93,42 @@ def plan(
     ] = True,
     hosts: Annotated[
         int | None,
-        Option(
+        HostsOption(
             help="Number of machines that train a language model. Each shards the model over its"
-            " GPUs.",
-            rich_help_panel=HOSTS,
+            " GPUs."
         ),
     ] = None,
-    gpus_per_host: Annotated[
-        int, Option(help="With --hosts: GPUs in each machine.", rich_help_panel=HOSTS)
-    ] = 8,
+    gpus_per_host: Annotated[int, HostsOption(help="With --hosts: GPUs in each machine.")] = 8,
     wan_gbps: Annotated[
         float | None,
-        Option(
-            help="With --hosts: bandwidth of each machine's link to the others.",
-            rich_help_panel=HOSTS,
-        ),
+        HostsOption(help="With --hosts: bandwidth of each machine's link to the others."),
     ] = None,
     tokens: Annotated[
         float | None,
-        Option(
-            help="With --hosts: total training tokens; by default 20 per parameter.",
-            rich_help_panel=HOSTS,
-        ),
+        HostsOption(help="With --hosts: total training tokens; by default 20 per parameter."),
     ] = None,
     tokens_per_step: Annotated[
-        float,
-        Option(
-            help="With --hosts: tokens per step, summed over all machines.", rich_help_panel=HOSTS
-        ),
+        float, HostsOption(help="With --hosts: tokens per step, summed over all machines.")
     ] = 1048576,
     gpu_tflops: Annotated[
         float,
-        Option(
+        HostsOption(
             help="With --hosts: peak speed of a GPU; the default is an H100 in bfloat16. Not"
-            " needed with --compute-ms.",
-            rich_help_panel=HOSTS,
+            " needed with --compute-ms."
         ),
     ] = 989,
     utilization: Annotated[
         float,
-        Option(
+        HostsOption(
             help="With --hosts: fraction of the peak speed that training reaches. Not needed with"
-            " --compute-ms.",
-            rich_help_panel=HOSTS,
+            " --compute-ms."
         ),
     ] = 0.4,
     price_per_gb: Annotated[
         float,
-        Option(
+        HostsOption(
             help="With --hosts: price in dollars per GB downloaded from a bucket; the default is"
-            " Amazon S3's price for transfers to the internet.",
-            rich_help_panel=HOSTS,
+            " Amazon S3's price for transfers to the internet."
         ),
     ] = 0.09,
     steps: Annotated[
@@ -171,44 +160,30 @@ def plan(
         Option(help="Consider only this number of steps between global averages. May be repeated."),
     ] = [],
     task: Annotated[
-        str | None,
-        Option(help="Task to train in a search, or to write a config for.", rich_help_panel=SEARCH),
+        str | None, SearchOption(help="Task to train in a search, or to write a config for.")
     ] = None,
     target: Annotated[
         str | None,
-        Option(
+        SearchOption(
             help="Search for the candidate that reaches this target first, such as accuracy=0.95"
-            " or loss=0.2. Needs --task.",
-            rich_help_panel=SEARCH,
+            " or loss=0.2. Needs --task."
         ),
     ] = None,
     lr: Annotated[
-        list[float],
-        Option(help="Learning rate to try in the search. May be repeated.", rich_help_panel=SEARCH),
+        list[float], SearchOption(help="Learning rate to try in the search. May be repeated.")
     ] = [0.1, 0.3, 1.0],
-    seeds: Annotated[
-        int, Option(help="Number of seeds to try in the search.", rich_help_panel=SEARCH)
-    ] = 3,
+    seeds: Annotated[int, SearchOption(help="Number of seeds to try in the search.")] = 3,
     max_steps: Annotated[
-        int, Option(help="Maximum number of steps per run of the search.", rich_help_panel=SEARCH)
+        int, SearchOption(help="Maximum number of steps per run of the search.")
     ] = 400,
-    every: Annotated[
-        int, Option(help="Steps between evaluations in the search.", rich_help_panel=SEARCH)
-    ] = 5,
+    every: Annotated[int, SearchOption(help="Steps between evaluations in the search.")] = 5,
     jobs: Annotated[
         int | None,
-        Option(
-            help="Number of processes for the search; by default one per core.",
-            rich_help_panel=SEARCH,
-        ),
+        SearchOption(help="Number of processes for the search; by default one per core."),
     ] = None,
     write: Annotated[
         Path | None,
-        Option(
-            callback=expanded,
-            help="File to write the best config to. Needs --task.",
-            rich_help_panel=SEARCH,
-        ),
+        SearchOption(callback=expanded, help="File to write the best config to. Needs --task."),
     ] = None,
     measure_config: Annotated[
         Path | None,
@@ -232,11 +207,8 @@ def plan(
     With --hosts, it plans the training of a language model on machines with slow links, such as
     decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
     """
-    values = dict(locals())
-    for name in [*values]:  # only options that were given take precedence over the task's config
-        source = context.get_parameter_source(name)
-        if source is None or source.name == "DEFAULT" or name in COMMAND_ONLY_OPTIONS:
-            del values[name]
+    # Only options that were given take precedence over the task's config.
+    values = given_options(context, locals(), *COMMAND_ONLY_OPTIONS)
     from decentral.cli.tools.plan import planning, show_hosts, show_plan
     from decentral.cli.tools.plan.options import checked_options
     from decentral.config.reading import parse_overrides

@@ -10,7 +10,15 @@ import typer
 from rich.table import Table
 from typer import Argument, Option
 
-from decentral.cli.commands.shared import Words, console, expanded, find_user_code, fitted, parse
+from decentral.cli.commands.shared import (
+    Words,
+    console,
+    expanded,
+    find_user_code,
+    fitted,
+    given_options,
+    parse,
+)
 from decentral.errors import RunError, UserError
 from decentral.records.progress import (
     Terminal,
@@ -27,14 +35,16 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
+Out = Annotated[
+    Path | None, Option(callback=expanded, help="New run directory; default: runs/NAME-TIME.")
+]
+
 
 @app.command(epilog="Example: decentral run quickstart algorithm.period=4 engine=sim")
 @ignoring_closed_output()
 def run(
     words: Words = None,
-    out: Annotated[
-        Path | None, Option(callback=expanded, help="New run directory; default: runs/NAME-TIME.")
-    ] = None,
+    out: Out = None,
     resume: Annotated[
         Path | None, Option(callback=expanded, help="Directory of a run to continue.")
     ] = None,
@@ -186,9 +196,7 @@ def launch(
     workers: Annotated[
         int | None, Option(help="Number of workers. Each trains its own copy of the model.")
     ] = None,
-    out: Annotated[
-        Path | None, Option(callback=expanded, help="New run directory; default: runs/NAME-TIME.")
-    ] = None,
+    out: Out = None,
     resume: Annotated[
         Path | None,
         Option(
@@ -201,14 +209,11 @@ def launch(
 
     The section "Survive worker failures" of docs/wrapper.md shows how to write the loop.
     """
-    options = {k: v for k, v in locals().items() if k not in ("context", "words", "out", "resume")}
+    given = given_options(context, locals(), "words", "out", "resume")
     if resume is not None and out is not None:
         raise UserError("already identifies the folder; remove --out", "--resume")
     from decentral.config.reading import parse_overrides
 
-    sources = {name: context.get_parameter_source(name) for name in options}
-    explicit = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
-    given = {name: options[name] for name in explicit}
     if "resources" in given:
         given["resources"] = parse_overrides(given["resources"])
     if "save_every" in given:

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from rich.console import Console, RenderableType
 from rich.table import Table
-from typer import Argument, Option
+from typer import Argument, Context, Option
 
 from decentral.config.paths import expand_home
 from decentral.records.progress import SafeConsole, print_line, print_message
@@ -37,6 +37,16 @@ AsJson = Annotated[bool, Option("--json", help="Print the complete result as JSO
 def expanded(path: Path | None) -> Path | None:
     """Expand `~` in the value of an option, as its callback. Shells do not expand `--out=~/x`."""
     return None if path is None else expand_home(path)
+
+
+def given_options(context: Context, values: dict[str, Any], *others: str) -> dict[str, Any]:
+    """Return a command's `values` that the user has typed, without the parameters `others`."""
+    sources = {name: context.get_parameter_source(name) for name in values if name not in others}
+    return {
+        name: values[name]
+        for name, source in sources.items()
+        if source and source.name == "COMMANDLINE"
+    }
 
 
 def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:

@@ -25,7 +25,6 @@ from decentral.utils.messages import muted, receiver, sent_to
 
 if TYPE_CHECKING:
     from decentral.analysis.sweeps.comparison import Comparison
-    from decentral.analysis.sweeps.spec import Sweep
 
 app = typer.Typer()
 
@@ -81,7 +80,7 @@ def compare(
             override_sweep(open_config(config)[0], changes)
     with without_garbage_collection():
         from decentral.analysis.sweeps import driver, show_sweep
-        from decentral.analysis.sweeps.follow_up import compare_command
+        from decentral.analysis.sweeps.follow_up import beside, compare_command
         from decentral.analysis.sweeps.places import ChangedSweepError, OtherSweepError
         from decentral.analysis.sweeps.spec import read_sweep
 
@@ -97,7 +96,10 @@ def compare(
         has_sweep = (sweep.directory / "compare.yaml").is_file()
         if resume is None and has_sweep and isinstance(error, OtherSweepError):
             lines += ["To continue the stored sweep:", resuming]
-        lines += ["To run these settings in a new directory:", _anew(sweep, arguments, figures)]
+        candidates = (beside(sweep.directory, str(number)) for number in count(2))
+        unused = next(path for path in candidates if not path.exists())
+        anew = compare_command(sweep, *arguments, "--out", unused, figures=figures)
+        lines += ["To run these settings in a new directory:", anew]
         raise UserError("\n".join(lines)) from None
     except KeyboardInterrupt:
         if (sweep.directory / "compare.yaml").is_file():
@@ -128,18 +130,6 @@ def _report(comparison: Comparison, figures: bool, warnings: list[str]) -> None:
     if comparison.results is not None:
         page = comparison.report(figures=figures, say=say_if_new)
         print_line(console, f"report in {page}")
-
-
-def _anew(sweep: Sweep, arguments: list[str], figures: bool) -> str:
-    """Return the command that runs `sweep` in a new directory.
-
-    `arguments` are those of the refused command, with a config and without a directory.
-    """
-    from decentral.analysis.sweeps.follow_up import beside, compare_command
-
-    candidates = (beside(sweep.directory, str(number)) for number in count(2))
-    out = next(path for path in candidates if not path.exists())
-    return compare_command(sweep, *arguments, "--out", out, figures=figures)
 
 
 @app.command(epilog="Example: decentral watch runs/quickstart")
