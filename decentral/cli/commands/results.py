@@ -248,8 +248,25 @@ def figure(
     ] = None,
 ) -> None:
     """Draw a figure for a paper from finished runs, or make a table."""
-    arguments = dict(locals())
     from decentral.analysis.reports.figure import write
 
-    write(**arguments, say=print_to_stderr)
+    write(
+        directories,
+        out,
+        say=print_to_stderr,
+        x=x,
+        y=y,
+        group=group,
+        panels=panels,
+        only=only,
+        where=where,
+        target=target,
+        labels=labels,
+        spread=spread,
+        log_x=log_x,
+        log_y=log_y,
+        y_limits=y_limits,
+        size=size,
+        style=style,
+    )
     print_line(console, f"drawn to {out}")
