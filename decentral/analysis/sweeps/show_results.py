@@ -40,13 +40,16 @@ def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width
     else:
         sections.append(("one machine with less and more time", references))
     labelled = [entry for _, entries in sections for entry in entries]
-    columns = _columns(sweep, results)
+    seeds = {len(group.finished) for _, group in labelled}
+    columns = _columns(sweep, results, shows_seeds=len(seeds) > 1)
     rows = [[label, *(cell(group) for _, cell in columns)] for label, group in labelled[:MAX_ROWS]]
     budget = sweep.compare.budget
     end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
     end = "best models" if results.main.name.startswith(BEST) else end
     end = "judged models" if results.main.name.startswith(JUDGED) else end
-    caption = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
+    count = f"{min(seeds)} " if len(seeds) == 1 else ""
+    values = "one seed" if seeds == {1} else f"mean ± standard deviation over {count}seeds"
+    caption = f"{sweep.name}: {values}, {end}"
     head = ["", *(name for name, _ in columns)]
     words = [place for place, name in enumerate(head) if name in ("", VERDICT)]
     table = tables.Table(caption, head, rows, headings=headings_of(sections), words=words)
@@ -56,7 +59,9 @@ def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width
     return lines
 
 
-def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group], str]]]:
+def _columns(
+    sweep: Sweep, results: Results, shows_seeds: bool
+) -> list[tuple[str, Callable[[Group], str]]]:
     """Return the title of each column, and the function that formats a group's cell."""
     compare = sweep.compare
     known = {column.name: column for column in results.columns}
@@ -64,7 +69,8 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
         (f"best {key.removesuffix('.name').rpartition('.')[2]}", partial(value_text, key=key))
         for key in sorted(results.picked)
     ]
-    columns.append(("seeds", lambda group: str(len(group.finished))))
+    if shows_seeds:
+        columns.append(("seeds", lambda group: str(len(group.finished))))
     if compare.budget is not None:
         columns.append(("steps", lambda g: f"{np.mean([run.steps for run in g.shown]):,.0f}"))
     main = results.main.name

@@ -163,7 +163,7 @@ class TestPick:
         test_loss = metrics.set_index("step").eval_loss[best["step"]]
         text = "\n".join(result_lines(comparison.sweep, comparison.results, comparison.picked, 100))
         assert comparison.results.criterion.name == "best_validation_loss"
-        assert re.search(rf"(?s)best models.*\nlocal_sgd +0.03 +1 +{test_loss:.4f} ", text)
+        assert re.search(rf"(?s)one seed, best models.*\nlocal_sgd +0.03 +{test_loss:.4f} ", text)
 
     @pytest.mark.parametrize(("higher", "rate"), [(True, 0.01), (False, 1e-6)])
     def test_a_metric_of_the_task_picks_in_its_direction(self, higher, rate):

@@ -23,7 +23,7 @@ from decentral.analysis.results import curves
 from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.groups import group
 from decentral.analysis.sweeps import driver
-from decentral.analysis.sweeps.finalists import with_finalists
+from decentral.analysis.sweeps.finalists import finalists_of, with_seeds_for
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.analysis.sweeps.winners import conclusion, write_winners
 from decentral.cli import main
@@ -336,7 +336,8 @@ class TestAnswer:
     def test_the_advised_seeds_go_only_to_the_best_settings_of_the_undecided_methods(self, close):
         changes = parse_overrides(shlex.split([*conclusion(close.sweep, close.results)][-1])[4:])
         sweep = read_sweep(yaml.safe_load(close.sweep.dump()), changes, close.directory)
-        points = with_finalists(sweep, close, defaultdict(Path)).points
+        finalists = finalists_of(close, sweep.compare.finalists.best)
+        points = with_seeds_for(sweep, finalists, defaultdict(Path)).points
         assert [*Counter(point.setting for point in points).values()] == [6, 3, 6, 3]
 
     def test_it_precedes_the_report_which_repeats_no_warning(self, close, monkeypatch, capsys):
