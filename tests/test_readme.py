@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.networks import headline
+from benchmarks.networks import headline, real_model
 from decentral.cli.tools.plan.options import PlanOptions
 from decentral.cli.tools.plan.planning import plan
 from decentral.config.reading import load, parse_overrides
@@ -35,6 +35,22 @@ def test_the_folders_that_it_lists_exist():
     folders = re.findall(r"`(\w+)/`", README.read_text())
     assert "decentral" in folders
     assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
+
+
+def test_its_figures_of_a_real_model_are_the_measured_ones():
+    stored = ROOT / "benchmarks/results/networks/real_model.json"
+    runs = json.loads(stored.read_text(encoding="utf-8"))["runs"]
+    losses = {r["method"]: r["losses"] for r in runs if (r["part"], r["lr"]) == ("steps", 1e-4)}
+
+    def seconds(method):
+        steps = real_model.needed_steps(losses[method], losses[real_model.FP16][-1])
+        return real_model.training_s(runs, method, 100, steps)
+
+    text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+    fp16_s = seconds(real_model.FP16)
+    assert f"**{fp16_s / seconds('Gossip-PGA, overlap'):.1f} times as fast**" in text
+    assert f"Quantized gradients are {fp16_s / seconds('compress_gradients'):.1f} times" in text
+    assert seconds("Local SGD") < seconds("Gossip-PGA, overlap")
 
 
 def test_its_headline_has_the_measured_times():

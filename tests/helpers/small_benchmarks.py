@@ -25,6 +25,7 @@ HELPERS = {
     "outer_tasks",
     "programs",
     "race_figure",
+    "real_model_program",
     "recipe_jobs",
     "tuning",
     "whole_jobs_figure",
@@ -78,6 +79,7 @@ NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
     "long_job": ["--job", "gossip_pga", "--scale", "0.2"],
     "own_disks": ["--model-mb", "2"],
+    "real_model": ["--periods", "1", "--part", "steps", "--method", "Local SGD"],
     # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
@@ -162,7 +164,13 @@ def write_novels_and_encoder(folder):
     return ["--books", write_books(folder, 80_000)[1], "--model", str(model)]
 
 
+def write_books_and_model(folder):
+    model = write_model(folder / "model", write_text(folder / "book.txt"))
+    return [*write_books(folder), "--model", str(model)]
+
+
 DATA = {
+    "real_model": write_books_and_model,
     "ddp_recipe": lambda folder: [
         *write_novels_and_encoder(folder),
         "--cifar",
