@@ -24,7 +24,7 @@ from decentral.core.segment import AsyncEvent, Report, Segment
 from decentral.core.stacked import StackedComm
 from decentral.core.weighting import scaled_step
 from decentral.network.matchings import Matchings
-from decentral.training.optim.group_options import options_of, set_options
+from decentral.training.group_options import options_of, set_options
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.worker_optimizer import load_optimizer
 from decentral.utils.counter_random import hash64

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from decentral.training.optim.group_options import options_of, set_options
+from decentral.training.group_options import options_of, set_options
 
 State = dict[str, Any]
 Create = Callable[[Mapping[str, Tensor]], Optimizer]

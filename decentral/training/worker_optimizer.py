@@ -22,8 +22,8 @@ from decentral.core.gradient import Gradient
 from decentral.core.local_optimizer import LocalOptimizer
 from decentral.core.replica import Replica
 from decentral.core.segment import Segment
+from decentral.training.group_options import scheduled_options, set_options
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.optim.group_options import scheduled_options, set_options
 from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.training.unused_by_all import UnusedByAll

@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decentral.config.user_code import error_with_line, named_object
 from decentral.errors import UserError
-from decentral.training.optim.group_options import scheduled_options, set_options
+from decentral.training.group_options import scheduled_options, set_options
 from decentral.utils.signatures import signature
 
 KEY = "lr_schedule.name"
