@@ -127,7 +127,7 @@ class Loader:
         data = self.prepare(self.data)
         if is_whole and not has_own_batches:
             return replace(self, data=data, sampler=None)
-        sampler = range(len(self.data)) if is_whole else self.sampler
+        sampler = range(len(self.data)) if is_whole or self.sampler is None else self.sampler
         order = SamplerOrder(sampler, self.data, 0, self.batch_size, drop_last=None)
         epoch, warning = order.first, None
         samples = epoch.samples.unique()
