@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 
 from decentral.analysis.reports import tables
-from decentral.analysis.reports.answer import COSTS, caveats, cost_text, verdict_text
+from decentral.analysis.reports.answer import COSTS, caveats, cost_text, held_equal, verdict_text
 from decentral.analysis.reports.tables import headings_of, value_text
 from decentral.analysis.reports.text import text_lines
 from decentral.analysis.results import transient
@@ -130,5 +130,6 @@ def _remarks(sweep: Sweep, results: Results, picked: Sequence[Picked], omitted: 
     if results.stages:
         remarks.append(transient.explanation([*results.stages.values()]))
     if results.has_rivals:
-        remarks += caveats(results)
+        ranking = f"{results.criterion.title} {held_equal(results.answers)}"
+        remarks += [f"The rows are ranked by {ranking}.", *caveats(results)]
     return remarks

@@ -690,7 +690,8 @@ class TestCommand:
         assert "4 runs, 0 finished before" in said
         assert "4/4 runs done  0 running\n" in said
         rows = [line.split() for line in said.splitlines() if line.startswith("lr ")]
-        assert [row[1:3] for row in rows[:2]] == [["0.3", "2"], ["0.01", "2"]]
+        assert [row[1] for row in rows] == ["0.3", "0.01"]
+        assert "over 2 seeds" in said
         assert "report in runs/sweep/report/report.html" in said
         assert "written to runs/sweep" in said
         again = self.call(capsys, "--resume", "runs/sweep")

@@ -117,7 +117,9 @@ class TestAdviceChangesOnlyWhatItNames:
                 assert again.final(column) == runs[changed.index(["name"])].final(column)
             time = written(again.final("sim_time_s"), "seconds", 3)
             sent = written(again.final("bytes_sent"), "bytes", 3)
-            assert re.search(f" {time} +{sent} +best", text)
+            costs = {"seconds": time, "bytes": sent}  # the caption has the cost that a budget fixes
+            shown = [cost for unit, cost in costs.items() if f"budget.{unit}" not in changes[0]]
+            assert re.search(f" {' +'.join(shown)} +best", text)
 
 
 class TestRace:
