@@ -63,7 +63,7 @@ class ChangedSweepError(UserError):
             f"{what} has changed since the sweep made {len(runs)} of its runs, such as {runs[0]}."
             " Restore it, or use a new directory"
         )
-        repeating = "To repeat only these runs, move them aside and resume the sweep:"
+        repeating = "To repeat only these runs, move them out of points/ and resume the sweep:"
         super().__init__(". ".join([problem, *remedies, f"{repeating}\n  {_moving_aside(runs)}"]))
 
 
