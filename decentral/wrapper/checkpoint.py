@@ -396,8 +396,9 @@ def _replace_non_finite_models(peers: Peers) -> None:
     Raises:
         UserError: If no worker's model is finite.
     """
-    peers.model.gather()
-    is_broken = peers.model.on_any_process(not all_finite(peers.replica.x))
+    peers.model.gather(parameters=False)  # a flat copy would take the memory of another shard
+    shards = map(local, peers.model.named.values())
+    is_broken = peers.model.on_any_process(not all(map(all_finite, shards)))
     broken = torch.tensor(float(is_broken), device=peers.replica.x.device)
     mean = peers.together("save", lambda: peers.mean_of_workers(broken))
     broken_fraction = float(peers.replica_groups.share(mean))
